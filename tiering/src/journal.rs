@@ -8,12 +8,16 @@
 //! ```
 //!
 //! A new owner finds every committed write, and previous owners are fenced so that they cannot commit again.
+//!
+//! Every object has a second copy: in another of three buckets, in a bundle (see `copies`), or under a second name.
 
 pub mod admin;
+mod copies;
 mod fence;
 mod format;
 #[cfg(test)]
 mod tests;
+mod upkeep;
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -26,8 +30,10 @@ use bytes::Bytes;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::Instant;
 
+use self::copies::{Backlog, Bundle, bundle_of};
 use self::fence::{SlotListing, Slots};
 use self::format::{Blob, FileWrite, JournalObject, Slot, StoredFile};
+pub use self::upkeep::Upkeep;
 use crate::bucket::Bucket;
 use crate::conditional_put::{Sink as _, create};
 use crate::lookup::TierError;
@@ -54,6 +60,13 @@ pub struct Journal {
     blobs_count: u64,
     /// Blobs, with their sizes in bytes, that the next object no longer references. They are deleted after the commit.
     replaced: Vec<(Blob, u64)>,
+    /// Slots that are deleted with those blobs.
+    released: Vec<Slot>,
+    /// True if the last stored object references a file that `contents` lacks.
+    has_uncommitted_removal: bool,
+    /// The bundles that may exist.
+    bundles: BTreeSet<Bundle>,
+    backlog: Backlog,
 }
 
 /// A file that has been uploaded but is not yet referenced by a journal object.
@@ -77,15 +90,17 @@ impl JournalLocation {
     ///
     /// Fails if the bucket is unavailable.
     pub async fn is_initialized(&self) -> Result<bool, TierError> {
-        match self.home.get_object(&self.marker_name()).await {
-            Ok(_) => Ok(true),
-            Err(TierError::Lost(_)) => Ok(false),
-            Err(failure @ TierError::Unavailable(_)) => Err(failure),
-        }
+        Ok(self.missing_markers().await?.len() < MARKERS.len())
     }
 
-    fn marker_name(&self) -> String {
-        format!("{}/begun", self.folder)
+    async fn missing_markers(&self) -> Result<Vec<String>, TierError> {
+        let mut missing = Vec::new();
+        for name in MARKERS.map(|marker| format!("{}/{marker}", self.folder)) {
+            if TierError::unless_lost(self.home.get_object(&name).await)?.is_none() {
+                missing.push(name);
+            }
+        }
+        Ok(missing)
     }
 
     fn blobs_folder(&self) -> String {
@@ -97,6 +112,34 @@ impl JournalLocation {
         let folder = self.blobs_folder();
         let name = move |part: u64| (format!("{folder}/{epoch:08x}-{number:016x}-{part:08x}"), part * PART_BYTES);
         (0..bytes.div_ceil(PART_BYTES)).map(name)
+    }
+
+    /// Returns the names of both copies of each part of a blob.
+    fn blob_objects(&self, (blob, bytes): (Blob, u64)) -> impl Iterator<Item = String> + use<> {
+        self.blob_parts(blob, bytes).flat_map(|(part, _)| part_names(&part))
+    }
+
+    /// Reads a part of a blob from its first intact copy.
+    async fn read_part(&self, part: &str) -> Result<Bytes, TierError> {
+        for name in part_names(part) {
+            let object = TierError::unless_lost(self.home.get_object(&name).await)?;
+            if let Some(bytes) = object.as_ref().and_then(format::strip_checksum) {
+                return Ok(bytes);
+            }
+        }
+        Err(TierError::Lost(format!("{part} is corrupt or missing")))
+    }
+
+    /// Reads a committed object from `bundle`, because its slot has failed with `error`.
+    async fn read_instead(
+        &self,
+        slot: Slot,
+        bundle: Option<Bundle>,
+        error: TierError,
+    ) -> Result<JournalObject, TierError> {
+        let Some(bundle) = bundle.filter(|_| matches!(error, TierError::Lost(_))) else { return Err(error) };
+        let contents = self.read_copy(slot, bundle).await?.as_ref().and_then(JournalObject::decode);
+        contents.inspect(|_| tracing::warn!(%error, "reading the second copy of a journal object")).ok_or(error)
     }
 
     /// Deletes objects in the background: the slots that `slots` returns for each zone index, and the blob parts in
@@ -133,7 +176,9 @@ impl Journal {
     ///
     /// Fails if too few buckets respond, another node is taking over concurrently, or part of the journal is lost.
     pub async fn open(location: Arc<JournalLocation>, dir: &Path, nonce: u64) -> Result<Self, TierError> {
-        let is_initialized = location.is_initialized().await?;
+        let missing_markers = location.missing_markers().await?;
+        let is_initialized = missing_markers.len() < MARKERS.len();
+        let bundles = location.list_bundles().await?;
         let listed = location.slots.list().await?;
         // A majority of the journal's own buckets has an object of every epoch. With most buckets empty, the remaining
         // one may lack commits, and another node may be writing to a different majority.
@@ -141,24 +186,37 @@ impl Journal {
             return Err(journal_missing_error(&location));
         }
         let epoch = location.slots.claim_epoch(&listed, 0, nonce).await?;
-        let (last, listed) = location.slots.seal(&listed, epoch).await?;
+        let (last, listed) = location.seal(&listed, &bundles, epoch).await?;
         if is_initialized && last.is_none() {
             return Err(journal_missing_error(&location));
         }
         let mut journal = Self::new(location, last.unwrap_or_default(), Slot::first(epoch));
-        journal.restore_files(dir, &listed).await?;
+        journal.restore_files(dir, &listed, &bundles).await?;
         // The last object may exist in only one bucket, where a later owner could miss it. Commit it again as the first
         // object of this epoch.
         journal.commit().await?;
-        if !is_initialized {
-            create(&journal.location.home, &journal.location.marker_name(), Bytes::new()).await?;
+        for marker in missing_markers {
+            create(&journal.location.home, &marker, Bytes::new()).await?;
         }
+        // The previous owner may have stored further bundles before it was fenced.
+        journal.bundles.extend(journal.location.list_bundles().await.unwrap_or(bundles));
+        journal.delete_unneeded();
         journal.delete_orphans(&listed).await;
         Ok(journal)
     }
 
-    const fn new(location: Arc<JournalLocation>, contents: JournalObject, next: Slot) -> Self {
-        Self { location, contents, next, blobs_count: 0, replaced: Vec::new() }
+    fn new(location: Arc<JournalLocation>, contents: JournalObject, next: Slot) -> Self {
+        Self {
+            location,
+            contents,
+            next,
+            blobs_count: 0,
+            replaced: Vec::new(),
+            released: Vec::new(),
+            has_uncommitted_removal: false,
+            bundles: BTreeSet::new(),
+            backlog: Backlog::default(),
+        }
     }
 
     /// Adds a file of `bytes` bytes that starts with `head` and is otherwise zero.
@@ -198,7 +256,9 @@ impl Journal {
                 };
                 let part = spawn_blocking(read).await.map_err(|error| failed(&error))?;
                 let part = part.map_err(|error| failed(&error))?;
-                retry_with_timeout(|| create(&location.home, &name, part.clone())).await?;
+                for name in part_names(&name) {
+                    retry_with_timeout(|| create(&location.home, &name, part.clone())).await?;
+                }
             }
             Ok(UploadedFile { blob, bytes })
         }
@@ -213,6 +273,7 @@ impl Journal {
     pub fn remove(&mut self, name: &str) {
         if let Some(StoredFile::Whole { bytes, blob }) = self.contents.files.remove(name) {
             self.replaced.push((blob, bytes));
+            self.has_uncommitted_removal = true;
         }
     }
 
@@ -230,25 +291,36 @@ impl Journal {
         let unneeded = self.contents.trim();
         let object = self.contents.encode();
         retry_with_timeout(|| self.location.slots.fill(self.next, object.clone())).await?;
+        if self.location.needs_copies() {
+            self.backlog.push(self.next, object, !unneeded.is_empty() || self.contents.starts_file());
+        }
         self.contents.mark_stored(self.next);
         self.next = self.next.advance(1);
-        self.delete_unneeded(&unneeded);
+        self.released.extend(unneeded);
+        self.has_uncommitted_removal = false;
+        self.delete_unneeded();
         Ok(())
     }
 
-    /// Deletes these slots and the replaced blobs, unless the journal still references one of them. Its references may
-    /// come from the bucket. The next owner deletes the unreferenced objects that this leaves.
-    fn delete_unneeded(&mut self, slots: &[Slot]) {
+    /// Deletes the released slots, their bundles and the replaced blobs, unless the journal still references one of
+    /// them. Its references may come from the bucket. The next owner deletes the unreferenced objects that this leaves.
+    fn delete_unneeded(&mut self) {
         let replaced = std::mem::take(&mut self.replaced);
-        let Self { location, contents, .. } = self;
+        let slots = std::mem::take(&mut self.released);
+        let Self { location, contents, bundles, next, .. } = self;
         if slots.iter().any(|slot| contents.references_slot(*slot))
             || replaced.iter().any(|(blob, _)| contents.references_blob(*blob))
         {
             let reason = format!("{} still references an object that it has released", location.folder);
             return location.home.monitor().skipped_deletion(&reason);
         }
-        let parts = replaced.into_iter().flat_map(|(blob, bytes)| location.blob_parts(blob, bytes));
-        location.delete(|_| slots.to_vec(), parts.map(|(name, _)| name).collect());
+        let mut objects: Vec<_> = replaced.into_iter().flat_map(|blob| location.blob_objects(blob)).collect();
+        // A bundle of a later epoch belongs to a successor.
+        while let Some(oldest) = bundles.first().filter(|it| it.first < *next && !contents.references_slot(it.last())) {
+            objects.push(location.bundle_name(*oldest));
+            bundles.pop_first();
+        }
+        location.delete(|_| slots.clone(), objects);
     }
 
     /// Confirms that no other node had taken over the journal when this call started. A commit gives the same
@@ -262,7 +334,7 @@ impl Journal {
     }
 
     /// Restores the journal's files into `dir`.
-    async fn restore_files(&self, dir: &Path, listed: &SlotListing) -> Result<(), TierError> {
+    async fn restore_files(&self, dir: &Path, listed: &SlotListing, bundles: &[Bundle]) -> Result<(), TierError> {
         let failed = |error: std::io::Error| TierError::Unavailable(format!("{}: {error}", dir.display()));
         let write = |writes: &[FileWrite]| {
             // An object may also contain writes to files that have since been removed.
@@ -299,7 +371,7 @@ impl Journal {
             {
                 let next_bytes =
                     if let JournalDownload::Object(slot) = &next { listed.bytes(*slot) } else { PART_BYTES };
-                let fetched = next.fetch(Arc::clone(&self.location), listed);
+                let fetched = next.fetch(Arc::clone(&self.location), listed, bundles);
                 bytes += next_bytes;
                 in_flight.spawn(async move { (fetched.await, next_bytes) });
             }
@@ -318,11 +390,8 @@ impl Journal {
         // name.
         let orphans =
             |zone| listed.filled_in(zone).filter(|slot| slot.epoch < next.epoch && !needed.contains(slot)).collect();
-        let blobs = contents.files.values().filter_map(|stored| match stored {
-            StoredFile::Whole { bytes, blob } => Some(location.blob_parts(*blob, *bytes)),
-            StoredFile::Incremental { .. } => None,
-        });
-        let referenced: BTreeSet<_> = blobs.flatten().map(|(name, _)| name).collect();
+        let blobs = contents.files.values().filter_map(StoredFile::blob).flat_map(|blob| location.blob_objects(blob));
+        let referenced: BTreeSet<_> = blobs.chain(self.bundles.iter().map(|it| location.bundle_name(*it))).collect();
         let folder = location.blobs_folder();
         let epoch_prefix = format!("{:08x}", next.epoch);
         let parts = location
@@ -353,19 +422,27 @@ impl JournalDownload {
         self,
         location: Arc<JournalLocation>,
         listed: &SlotListing,
+        bundles: &[Bundle],
     ) -> impl Future<Output = Result<Vec<FileWrite>, TierError>> + use<> {
         let missing_zones = if let Self::Object(slot) = &self { listed.zones_missing(*slot) } else { Vec::new() };
+        let bundle = if let Self::Object(slot) = &self { bundle_of(bundles, *slot) } else { None };
         async move {
             match self {
-                Self::Object(slot) => Ok(location.slots.read(slot, &missing_zones).await?.writes),
+                Self::Object(slot) => match location.slots.read(slot, &missing_zones).await {
+                    Ok(contents) => Ok(contents.writes),
+                    Err(error) => Ok(location.read_instead(slot, bundle, error).await?.writes),
+                },
                 Self::Part { object, name, offset } => {
-                    let bytes = format::strip_checksum(&location.home.get_object(&object).await?);
-                    let bytes = bytes.ok_or_else(|| TierError::Lost(format!("{object} is corrupt")))?;
-                    Ok(vec![FileWrite { name, offset, bytes }])
+                    Ok(vec![FileWrite { name, offset, bytes: location.read_part(&object).await? }])
                 }
             }
         }
     }
+}
+
+/// Returns the names of both copies of a blob's part.
+fn part_names(part: &str) -> [String; 2] {
+    [part.to_owned(), format!("{part}.copy")]
 }
 
 /// Retries `attempt` until it succeeds, fails permanently, or [`RETRY_TIMEOUT`] has passed. An attempt that makes
@@ -395,6 +472,8 @@ fn journal_missing_error(location: &JournalLocation) -> TierError {
 
 /// The folder that contains all journals.
 pub const JOURNALS: &str = "journal";
+/// Either of these empty objects shows that a journal has been opened.
+const MARKERS: [&str; 2] = ["begun", "begun.copy"];
 /// Limit on the bytes being downloaded while a journal opens. One object may exceed the limit.
 pub const FETCH_BYTES_MAX: u64 = 32 << 20;
 /// Maximum concurrent downloads while a journal opens. Most objects are small, and the storage class is unavailable

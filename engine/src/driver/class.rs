@@ -86,6 +86,8 @@ struct ClassShardOwner {
     failed_us: Option<(u64, u64)>,
     /// The reason for which the deployment was halted during the last burst.
     last_halt: Option<Halt>,
+    /// The time at which corrupt local files last closed the shard.
+    refreshed_us: Option<u64>,
 }
 
 enum ClassShardState {
@@ -113,6 +115,7 @@ impl ClassShardOwner {
             failure_logged_us: None,
             failed_us: None,
             last_halt: None,
+            refreshed_us: None,
         }
     }
 
@@ -234,6 +237,11 @@ impl ClassShardOwner {
     fn serve(&mut self, now: Now, is_owner: bool) {
         let ClassShardState::Open(runner) = &mut self.state else { return };
         runner.deliver_completions(now);
+        // The journal has the intact records, which an upload would otherwise leave out.
+        if runner.take_corruption() && self.refreshed_us.is_none_or(|at_us| now.mono_us >= at_us + REFRESH_PAUSE_US) {
+            self.refreshed_us = Some(now.mono_us);
+            return self.fail(now, &"a local file is corrupt, and is downloaded again from the journal");
+        }
         if is_owner && runner.is_ready() {
             for basin in self.drops.drain(..) {
                 runner.step(now, Event::Group { to: self.setup.group, message: GroupMessage::DropBasin(basin) });
@@ -404,6 +412,7 @@ impl ClassShardOwner {
             ClassShardState::Open(runner) => {
                 let stats = runner.stats();
                 runner.report_errors(&stats, now);
+                runner.scrub_journal(&stats);
                 stats
             }
             ClassShardState::Closed { .. } | ClassShardState::Opening(_) => ShardStats {
@@ -433,4 +442,7 @@ const RETRY_US_MAX: u64 = 30_000_000;
 const BACKOFF_RESET_US: u64 = 120_000_000;
 /// Interval between log lines about a persistent failure, in microseconds.
 const FAILURE_LOG_INTERVAL_US: u64 = 10_000_000;
+/// For this many microseconds after a download, the shard repairs corruption like any other. An index table can be
+/// corrupt in the journal too.
+const REFRESH_PAUSE_US: u64 = 600_000_000;
 const STATS_INTERVAL_US: u64 = 50_000;

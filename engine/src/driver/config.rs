@@ -315,8 +315,6 @@ impl NodeConfig {
             checkpoint_log_bytes: 4 * SEGMENT_BYTES_MIN,
             tier_flush_us: self.tier_flush_us.min(CLASS_FLUSH_US_MAX),
             accept_data_loss: false,
-            // The local files only cache the journal.
-            scrub_interval_s: 0,
             ..self.shard_config(ShardId(0), Routes::for_class(group), &superblock, CLASS_SEGMENTS_MAX)
         }
     }

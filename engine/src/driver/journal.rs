@@ -94,6 +94,8 @@ pub enum FileChange {
     Put(PathBuf),
     /// Removes a file.
     Remove(PathBuf),
+    /// Changes no file, but starts to verify and repair the stored objects in the background.
+    Scrub,
 }
 
 impl JournalHandle {

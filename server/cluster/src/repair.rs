@@ -60,12 +60,14 @@ pub(crate) async fn scrub_locally(worker: &Worker, starts: bool) -> CallResult<S
     if starts {
         worker.services.start_scrub().await.map_err(call_error)?;
     }
+    // The shard of a storage class has no time of its last pass after a change of its owner.
+    let all = || shards().chain(worker.health.classes().into_iter().map(|(_, stats)| stats));
     Ok(ScrubProgress {
         last_started_ms,
         verified_ms: shards().map(|stats| stats.scrub.verified_ms).min().unwrap_or(0),
-        is_running: shards().any(|stats| stats.scrub.started_ms != 0),
-        remaining_bytes: shards().map(|stats| stats.scrub.remaining_bytes).sum(),
-        unrepaired_count: shards().map(|stats| stats.unrepaired_ranges_count + stats.tables_corrupt_count).sum(),
+        is_running: all().any(|stats| stats.scrub.started_ms != 0),
+        remaining_bytes: all().map(|stats| stats.scrub.remaining_bytes).sum(),
+        unrepaired_count: all().map(|stats| stats.unrepaired_ranges_count + stats.tables_corrupt_count).sum(),
     })
 }
 

@@ -14,10 +14,10 @@ use model::config::MeteredClass;
 use peers::identity::random;
 use tiering::TierError;
 use tiering::bucket::Bucket;
-use tiering::journal::{Journal, JournalLocation, UploadedFile};
+use tiering::journal::{Journal, JournalLocation, Upkeep, UploadedFile};
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
-use tokio::task::JoinSet;
+use tokio::task::{JoinError, JoinSet};
 use tokio::time::Instant;
 
 use super::TierContext;
@@ -72,6 +72,8 @@ impl TierContext {
             uploads: JoinSet::new(),
             waiting: Vec::new(),
             has_changes: false,
+            copying: JoinSet::new(),
+            scrubbing: JoinSet::new(),
         };
         drop(runtime.spawn(committer.run(receiver, interval)));
         // If the send fails, the committer has stopped and has already reported the reason to the shard.
@@ -88,13 +90,24 @@ struct JournalCommitter {
     waiting: Vec<CommitCallback>,
     /// True if there are changes to commit. Otherwise the next round only confirms that this node is still the writer.
     has_changes: bool,
+    /// The background jobs, at most one of each kind.
+    copying: JoinSet<Result<Upkeep, TierError>>,
+    scrubbing: JoinSet<Result<Upkeep, TierError>>,
 }
 
 impl JournalCommitter {
     async fn run(mut self, mut receiver: UnboundedReceiver<(Vec<FileChange>, CommitCallback)>, interval: Duration) {
         let mut next_commit_at = Instant::now();
+        let mut next_copy_at = Instant::now();
         loop {
+            let may_copy = self.journal.has_backlog() && self.copying.is_empty();
             tokio::select! {
+                () = tokio::time::sleep_until(next_copy_at), if may_copy => {
+                    next_copy_at = Instant::now() + COPY_INTERVAL;
+                    self.copying.spawn(guard(Arc::clone(&self.context), self.journal.copy()));
+                }
+                Some(copied) = self.copying.join_next() => self.finish_upkeep(copied),
+                Some(scrubbed) = self.scrubbing.join_next() => self.finish_upkeep(scrubbed),
                 received = receiver.recv() => match received {
                     Some((changes, done)) => self.enqueue(changes, done),
                     None => return,
@@ -129,8 +142,19 @@ impl JournalCommitter {
         }
     }
 
+    /// A job fails only if this node must not change the tier. The next owner then deletes what it has stored.
+    fn finish_upkeep(&mut self, result: Result<Result<Upkeep, TierError>, JoinError>) {
+        if let Ok(Ok(upkeep)) = result {
+            self.journal.finish_upkeep(upkeep);
+        }
+    }
+
     fn enqueue(&mut self, changes: Vec<FileChange>, done: CommitCallback) {
         for change in changes {
+            if matches!(change, FileChange::Scrub) && self.scrubbing.is_empty() {
+                self.scrubbing.spawn(guard(Arc::clone(&self.context), self.journal.scrub()));
+                continue;
+            }
             if let Some(path) = apply(&mut self.journal, change) {
                 let name = file_name_of(&path);
                 let upload = self.journal.upload(path);
@@ -144,6 +168,11 @@ impl JournalCommitter {
     }
 }
 
+/// Runs a background job if this node may change the tier.
+async fn guard(context: Arc<TierContext>, job: impl Future<Output = Upkeep>) -> Result<Upkeep, TierError> {
+    context.guarded(async { Ok(job.await) }).await
+}
+
 /// Applies a file change to a journal. Returns the path instead if the file must be uploaded first.
 pub(crate) fn apply(journal: &mut Journal, change: FileChange) -> Option<PathBuf> {
     match change {
@@ -151,6 +180,7 @@ pub(crate) fn apply(journal: &mut Journal, change: FileChange) -> Option<PathBuf
         FileChange::Write { path, offset, bytes } => journal.write(file_name_of(&path), offset, bytes),
         FileChange::Remove(path) => journal.remove(&file_name_of(&path)),
         FileChange::Put(path) => return Some(path),
+        FileChange::Scrub => {}
     }
     None
 }
@@ -162,3 +192,5 @@ pub(crate) fn file_name_of(path: &Path) -> String {
 /// Minimum time between two commits: 20 objects per second. Express pays for more objects to get lower latency.
 const STANDARD_COMMIT_INTERVAL: Duration = Duration::from_millis(50);
 const EXPRESS_COMMIT_INTERVAL: Duration = Duration::from_millis(5);
+/// Minimum time between two uploads of second copies, which adds one object to those twenty.
+const COPY_INTERVAL: Duration = Duration::from_secs(1);

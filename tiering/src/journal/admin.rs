@@ -21,7 +21,7 @@ impl Journal {
         let parts = place.home.list_sizes(&place.blobs_folder()).await?;
         let epochs = parts.iter().filter_map(|(name, _)| u32::from_str_radix(name.split('-').next()?, 16).ok());
         let epoch = place.slots.claim_epoch(&listed, epochs.max().unwrap_or(0).into(), nonce).await?;
-        match place.slots.seal(&listed, epoch).await {
+        match place.seal(&listed, &[], epoch).await {
             // A corrupt journal need not be sealed, because no owner can continue from it.
             Ok(_) | Err(TierError::Lost(_)) => Ok(Self::new(place, JournalObject::default(), Slot::first(epoch))),
             Err(failure @ TierError::Unavailable(_)) => Err(failure),

@@ -17,6 +17,8 @@ use bytes::Bytes;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
+use super::JournalLocation;
+use super::copies::{Bundle, bundle_of};
 use super::format::{JournalObject, Slot};
 use crate::bucket::Bucket;
 use crate::conditional_put::{CreateOutcome, Sink as _};
@@ -123,62 +125,6 @@ impl Slots {
         }
     }
 
-    /// Seals the epochs before `ours`, newest first, and stops at the first epoch that has an object. The owner of that
-    /// epoch has already sealed all older ones.
-    ///
-    /// Returns the last object of that epoch and a fresh listing.
-    pub(super) async fn seal(
-        &self,
-        listed: &SlotListing,
-        ours: u64,
-    ) -> Result<(Option<JournalObject>, SlotListing), TierError> {
-        let mut fences = BTreeMap::new();
-        let mut last = None;
-        for epoch in (1..ours).rev() {
-            let fence;
-            (fence, last) = self.seal_epoch(listed, epoch).await?;
-            fences.insert(epoch, fence);
-            if last.is_some() {
-                break;
-            }
-        }
-        // The listing may have been so stale that its last object has since been deleted. The fence is then behind the
-        // owner and does not stop it.
-        let listed = self.list().await?;
-        if listed.filled().any(|slot| fences.get(&slot.epoch).is_some_and(|fence| slot.number > *fence)) {
-            return Err(TierError::Unavailable(format!(
-                "{}: the previous owner kept writing during the takeover",
-                self.folder
-            )));
-        }
-        Ok((last, listed))
-    }
-
-    /// Seals one epoch. Returns the highest slot number that was fenced, and the epoch's last object.
-    async fn seal_epoch(&self, listed: &SlotListing, epoch: u64) -> Result<(u64, Option<JournalObject>), TierError> {
-        let responses_count = listed.0.len();
-        let filled = listed.filled().filter(|slot| slot.epoch == epoch).map(|slot| slot.number).max();
-        // Skip ahead with a growing stride to overtake an owner that is still writing.
-        let mut fence = filled.unwrap_or(0) + 1;
-        let mut stride = 1;
-        while self.fence(Slot { epoch, number: fence }, responses_count).await?.is_some() {
-            fence += stride;
-            stride = STRIDE_MAX.min(2 * stride);
-        }
-        for number in (1..fence).rev() {
-            if fence - number > 2 * STRIDE_MAX {
-                return Err(TierError::Unavailable(format!(
-                    "{}: the latest journal objects were deleted during the takeover",
-                    self.folder
-                )));
-            }
-            if let Some(last) = self.fence(Slot { epoch, number }, responses_count).await? {
-                return Ok((fence, Some(last)));
-            }
-        }
-        Ok((fence, None))
-    }
-
     /// Tries to put a fence into a slot. Returns the journal object if any bucket has one there, or `None` if a
     /// majority has the fence.
     async fn fence(&self, slot: Slot, responses_count: usize) -> Result<Option<JournalObject>, TierError> {
@@ -283,6 +229,87 @@ impl Slots {
 
     fn corrupt_error(&self, slot: Slot) -> TierError {
         TierError::Lost(format!("{} is corrupt or was written by a newer version", self.name(slot)))
+    }
+}
+
+impl JournalLocation {
+    /// Seals the epochs before `ours`, newest first, and stops at the first epoch that has an object. The owner of that
+    /// epoch has already sealed all older ones.
+    ///
+    /// Returns the last object of that epoch and a fresh listing.
+    pub(super) async fn seal(
+        &self,
+        listed: &SlotListing,
+        bundles: &[Bundle],
+        ours: u64,
+    ) -> Result<(Option<JournalObject>, SlotListing), TierError> {
+        let mut fences = BTreeMap::new();
+        let mut last = None;
+        for epoch in (1..ours).rev() {
+            let fence;
+            (fence, last) = self.seal_epoch(listed, bundles, epoch).await?;
+            fences.insert(epoch, fence);
+            if last.is_some() {
+                break;
+            }
+        }
+        // The listing may have been so stale that its last object has since been deleted. The fence is then behind the
+        // owner and does not stop it.
+        let listed = self.slots.list().await?;
+        if listed.filled().any(|slot| fences.get(&slot.epoch).is_some_and(|fence| slot.number > *fence)) {
+            return Err(TierError::Unavailable(format!(
+                "{}: the previous owner kept writing during the takeover",
+                self.folder
+            )));
+        }
+        Ok((last, listed))
+    }
+
+    /// Seals one epoch. Returns the highest slot number that was fenced, and the epoch's last object.
+    async fn seal_epoch(
+        &self,
+        listed: &SlotListing,
+        bundles: &[Bundle],
+        epoch: u64,
+    ) -> Result<(u64, Option<JournalObject>), TierError> {
+        let responses_count = listed.0.len();
+        let committed = listed.filled().chain(bundles.iter().map(|bundle| bundle.last()));
+        let filled = committed.filter(|slot| slot.epoch == epoch).map(|slot| slot.number).max();
+        // Skip ahead with a growing stride to overtake an owner that is still writing.
+        let mut fence = filled.unwrap_or(0) + 1;
+        let mut stride = 1;
+        while self.fence(Slot { epoch, number: fence }, bundles, responses_count).await?.is_some() {
+            fence += stride;
+            stride = STRIDE_MAX.min(2 * stride);
+        }
+        for number in (1..fence).rev() {
+            if fence - number > 2 * STRIDE_MAX {
+                return Err(TierError::Unavailable(format!(
+                    "{}: the latest journal objects were deleted during the takeover",
+                    self.folder
+                )));
+            }
+            if let Some(last) = self.fence(Slot { epoch, number }, bundles, responses_count).await? {
+                return Ok((fence, Some(last)));
+            }
+        }
+        Ok((fence, None))
+    }
+
+    /// Like [`Slots::fence`]. A slot with a copy was committed, so its object cannot be absent.
+    async fn fence(
+        &self,
+        slot: Slot,
+        bundles: &[Bundle],
+        responses_count: usize,
+    ) -> Result<Option<JournalObject>, TierError> {
+        let bundle = bundle_of(bundles, slot);
+        let error = match self.slots.fence(slot, responses_count).await {
+            Ok(None) if bundle.is_some() => TierError::Lost(format!("{} is missing or empty", self.slots.name(slot))),
+            Ok(found) => return Ok(found),
+            Err(error) => error,
+        };
+        self.read_instead(slot, bundle, error).await.map(Some)
     }
 }
 

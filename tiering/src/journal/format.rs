@@ -76,7 +76,22 @@ impl Slot {
     }
 }
 
+impl StoredFile {
+    /// Returns the blob of a whole file, with its size in bytes.
+    pub(super) const fn blob(&self) -> Option<(Blob, u64)> {
+        match self {
+            Self::Whole { bytes, blob } => Some((*blob, *bytes)),
+            Self::Incremental { .. } => None,
+        }
+    }
+}
+
 impl JournalObject {
+    /// Returns true if this object has the first write to a file.
+    pub(super) fn starts_file(&self) -> bool {
+        self.files.values().any(|it| matches!(it, StoredFile::Incremental { since, .. } if *since == Some(self.number)))
+    }
+
     /// Returns the slots of the preceding objects that are still needed.
     pub(super) fn referenced_slots(&self) -> impl Iterator<Item = Slot> + '_ {
         self.runs.iter().flat_map(|(first, count)| (0..*count).map(|at| first.advance(at)))

@@ -13,6 +13,8 @@ use tokio::time::sleep;
 use super::*;
 use crate::faulty_store::{Fault, FaultyStore};
 
+mod damage;
+
 struct TestBuckets {
     zones: Vec<(Arc<FaultyStore>, Bucket)>,
     home: Bucket,
@@ -163,7 +165,7 @@ async fn uploaded_files_are_restored_and_unreferenced_objects_are_deleted() {
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
     assert!(fs::read(dir.path().join("table")).unwrap() == large);
     sleep(Duration::from_secs(1)).await;
-    assert_eq!(buckets.home.list_sizes("journal/class/files").await.unwrap().len(), 2);
+    assert_eq!(buckets.home.list_sizes("journal/class/files").await.unwrap().len(), 4, "two parts with their copies");
     let left = buckets.zones[0].1.list_sizes("journal/class").await.unwrap();
     assert_eq!(left.iter().filter(|(_, bytes)| *bytes > 8).count(), 1, "excluding claims and fences: {left:?}");
 }

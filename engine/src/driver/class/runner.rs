@@ -62,6 +62,10 @@ pub(super) struct ClassRunner {
     checkpoint: Option<File>,
     timer_at_us: Option<u64>,
     counter_log: CounterLog,
+    /// The start of the last complete pass of the scrubber in Unix milliseconds, or 0.
+    scrubbed_ms: u64,
+    /// The last result of [`Shard::corrupt_copies_total`].
+    corrupt_copies_total: u64,
     /// True once this incarnation's term is durable, so that no other incarnation can use the same term.
     is_ready: bool,
     outputs: Vec<RunnerOutput>,
@@ -169,6 +173,8 @@ impl ClassRunner {
             checkpoint: None,
             timer_at_us: None,
             counter_log: CounterLog::default(),
+            scrubbed_ms: 0,
+            corrupt_copies_total: 0,
             is_ready: false,
             outputs: Vec::new(),
             failure: None,
@@ -207,6 +213,19 @@ impl ClassRunner {
     /// Logs the errors that [`Self::stats`] has counted.
     pub(super) fn report_errors(&mut self, stats: &ShardStats, now: Now) {
         self.counter_log.report(self.tier.1, stats, now.mono_us);
+    }
+
+    /// Has the journal scrubbed if the shard has completed another pass over its local files.
+    pub(super) fn scrub_journal(&mut self, stats: &ShardStats) {
+        if std::mem::replace(&mut self.scrubbed_ms, stats.scrub.verified_ms) != stats.scrub.verified_ms {
+            self.journal.commit(vec![FileChange::Scrub], Box::new(drop));
+        }
+    }
+
+    /// Returns true if the shard has found corruption in its local files since the last call.
+    pub(super) const fn take_corruption(&mut self) -> bool {
+        let total = self.shard.corrupt_copies_total();
+        std::mem::replace(&mut self.corrupt_copies_total, total) != total
     }
 
     pub(super) fn step(&mut self, now: Now, event: Event) {
@@ -371,7 +390,7 @@ impl ClassRunner {
         Ok(())
     }
 
-    /// Writes one part of the checkpoint. A single copy suffices because object storage is durable.
+    /// Writes one part of the checkpoint. The journal stores two copies of the file.
     fn write_checkpoint(&mut self, part: CheckpointPart) -> io::Result<()> {
         let path = self.log().checkpoint(CheckpointCopy::First);
         match part {

@@ -120,6 +120,12 @@ impl Shard {
         }
     }
 
+    /// Returns the number of times that a read or an upload has found local data corrupt. It is cheaper than
+    /// [`Self::stats`].
+    pub(crate) const fn corrupt_copies_total(&self) -> u64 {
+        self.cx.stats.corrupt_reads_total + self.cx.stats.corrupt_rewrites_total
+    }
+
     /// Returns the corrupt ranges that are not repaired, and those that have just been repaired.
     #[must_use]
     pub fn corrupt_ranges(&self) -> Vec<CorruptRange> {

@@ -9,13 +9,17 @@ use super::Services;
 use crate::auth::Access;
 
 impl Services {
-    /// Starts a pass of the scrubber on each shard of this node.
+    /// Starts a pass of the scrubber on each shard of this node, including those of storage classes.
     ///
     /// # Errors
     /// Fails if the queue of a shard is full.
     pub async fn start_scrub(&self) -> Result<(), Failure> {
         for shard in self.router.online_shards() {
             self.shard_client.authorized(&Access::INTERNAL).request_shard(shard, Op::StartScrub).await?;
+        }
+        for (_, shard) in self.router.classes() {
+            // The shard rejects this unless it is open on this node.
+            let _ = self.shard_client.authorized(&Access::INTERNAL).request_shard(*shard, Op::StartScrub).await;
         }
         Ok(())
     }

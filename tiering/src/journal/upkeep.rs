@@ -1,0 +1,152 @@
+//! The background jobs with which the owner of a journal keeps a second copy of each object: it uploads
+//! [bundles](super::copies), and scrubs the stored objects.
+//!
+//! The jobs run concurrently with commits, so they can store an object that the journal has released meanwhile. The
+//! owner therefore passes their results to [`Journal::finish_upkeep`].
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::copies::{Bundle, bundle_of};
+use super::format::{Blob, Slot, StoredFile, strip_checksum};
+use super::{Journal, JournalLocation, part_names, retry_with_timeout};
+use crate::bucket::Bucket;
+use crate::conditional_put::{Sink as _, create};
+use crate::lookup::TierError;
+
+/// The objects that a background job may have stored.
+#[derive(Debug, Default)]
+pub struct Upkeep {
+    bundles: Vec<Bundle>,
+    slots: Vec<Slot>,
+    blobs: Vec<(Blob, u64)>,
+}
+
+impl Journal {
+    /// Returns true if committed objects wait for [`Journal::copy`].
+    #[must_use]
+    pub const fn has_backlog(&self) -> bool {
+        !self.backlog.is_empty()
+    }
+
+    /// Uploads the second copies of the latest commits. After a failure, those objects keep a single copy.
+    pub fn copy(&mut self) -> impl Future<Output = Upkeep> + use<> {
+        let location = Arc::clone(&self.location);
+        let bundles: Vec<_> = self.backlog.take().filter(|(it, _)| self.contents.references_slot(it.first)).collect();
+        async move {
+            let mut upkeep = Upkeep::default();
+            for (bundle, objects) in bundles {
+                upkeep.bundles.push(bundle);
+                let name = location.bundle_name(bundle);
+                let object = Bundle::encode(&objects);
+                drop(objects);
+                // The bucket reports its failures.
+                let _ = retry_with_timeout(|| create(&location.home, &name, object.clone())).await;
+            }
+            upkeep
+        }
+    }
+
+    /// Verifies all copies of the whole files and of the newest objects, and replaces each bad one with an intact one.
+    pub fn scrub(&self) -> impl Future<Output = Upkeep> + use<> {
+        let location = Arc::clone(&self.location);
+        let mut slots: Vec<_> = self.contents.referenced_slots().collect();
+        slots.drain(..slots.len().saturating_sub(SCRUBBED_SLOTS_MAX));
+        let bundles: Vec<_> = self.bundles.iter().copied().collect();
+        let blobs: Vec<_> = self.contents.files.values().filter_map(StoredFile::blob).collect();
+        async move {
+            let mut upkeep = Upkeep::default();
+            // The bucket reports its failures, and the next pass starts again.
+            let _ = location.scrub_slots(slots, &bundles, &mut upkeep).await;
+            for (blob, bytes) in blobs {
+                for (part, _) in location.blob_parts(blob, bytes) {
+                    let copies = part_names(&part).map(|name| (&location.home, name));
+                    if scrub_copies(&copies, None).await.has_written {
+                        upkeep.blobs.push((blob, bytes));
+                    }
+                }
+            }
+            upkeep
+        }
+    }
+
+    /// Records the objects that a job has stored, and deletes those that are no longer needed.
+    pub fn finish_upkeep(&mut self, Upkeep { bundles, mut slots, blobs }: Upkeep) {
+        self.bundles.extend(bundles);
+        slots.retain(|slot| !self.contents.references_slot(*slot) && !self.released.contains(slot));
+        self.released.extend(slots);
+        self.replaced.extend(blobs.into_iter().filter(|(blob, _)| !self.contents.references_blob(*blob)));
+        // Only a commit makes the removal of a file durable.
+        if !self.has_uncommitted_removal {
+            self.delete_unneeded();
+        }
+    }
+}
+
+impl JournalLocation {
+    async fn scrub_slots(&self, slots: Vec<Slot>, bundles: &[Bundle], upkeep: &mut Upkeep) -> Result<(), TierError> {
+        let copied: BTreeSet<_> = slots.iter().filter_map(|slot| bundle_of(bundles, *slot)).collect();
+        for slot in slots.into_iter().filter(|slot| bundle_of(bundles, *slot).is_none()) {
+            self.scrub_slot(slot, None, upkeep).await;
+        }
+        for bundle in copied {
+            let copies = self.read_bundle(bundle).await?;
+            let mut objects = Vec::new();
+            for (at, slot) in bundle.slots().enumerate() {
+                objects.extend(self.scrub_slot(slot, copies.as_ref().map(|all| all[at].clone()), upkeep).await);
+            }
+            if copies.is_none() && objects.len() as u64 == bundle.count {
+                upkeep.bundles.push(bundle);
+                repair(&self.home, &self.bundle_name(bundle), Bundle::encode(&objects)).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the object of a committed slot, if it has an intact copy. `spare` is the one in its bundle.
+    async fn scrub_slot(&self, slot: Slot, spare: Option<Bytes>, upkeep: &mut Upkeep) -> Option<Bytes> {
+        let copies: Vec<_> = self.slots.buckets().iter().map(|bucket| (bucket, self.slots.name(slot))).collect();
+        let Scrubbed { intact, has_written } = scrub_copies(&copies, spare).await;
+        upkeep.slots.extend(has_written.then_some(slot));
+        intact
+    }
+}
+
+struct Scrubbed {
+    intact: Option<Bytes>,
+    has_written: bool,
+}
+
+/// Replaces the corrupt and missing ones among the copies of an object. It skips the buckets that are unreachable.
+async fn scrub_copies(copies: &[(&Bucket, String)], spare: Option<Bytes>) -> Scrubbed {
+    let mut intact = spare;
+    let mut bad = Vec::new();
+    for (bucket, name) in copies {
+        match bucket.get_object(name).await {
+            Ok(object) if is_intact(&object) => intact = Some(object),
+            Ok(_) | Err(TierError::Lost(_)) => bad.push((bucket, name)),
+            Err(TierError::Unavailable(_)) => {}
+        }
+    }
+    let Some(object) = &intact else { return Scrubbed { intact, has_written: false } };
+    for (bucket, name) in &bad {
+        repair(bucket, name, object.clone()).await;
+    }
+    Scrubbed { intact, has_written: !bad.is_empty() }
+}
+
+/// No object is empty before its checksum, but four zeros would pass for that.
+fn is_intact(object: &Bytes) -> bool {
+    strip_checksum(object).is_some_and(|bytes| !bytes.is_empty())
+}
+
+async fn repair(bucket: &Bucket, name: &str, object: Bytes) {
+    if bucket.overwrite(name, object).await.is_ok() {
+        tracing::info!(bucket = bucket.monitor().url(), name, "replaced a corrupt or missing object of a journal");
+    }
+}
+
+/// The number of objects that a pass verifies. A journal with more is busy, and releases them within minutes.
+const SCRUBBED_SLOTS_MAX: usize = 1024;
