@@ -11,6 +11,7 @@ mod append;
 mod config;
 mod delta;
 mod encryption;
+mod lineage;
 mod read;
 
 use std::sync::Arc;
@@ -31,15 +32,16 @@ use model::{
 };
 use registry::{PartitionAction, SettingRevisions, StreamChange};
 use replication::control::{ClusterRequest, ClusterResponse, ReplicaCommand};
+use tiering::recovery_point::SavedGroup;
 
 pub use self::delta::DeltaCodec;
 use crate::event::{
     Abandonment, AppendTimes, Appended, BackupMessage, ClassRequest, CompactionRequest, Follow, FollowerRead,
-    GroupEnvelope, GroupMessage, GroupQuery, LastAdministrator, LeaderId, LeadershipCommand, LeaseRequest,
-    LineageStatus, Losses, MarkLost, Op, Origin, PeerMessage, Produce, ProducersAction, ProducersRequest, Provision,
-    Read, ReadBatch, ReadStart, ReplicaLag, Reply, RestoreAction, RestoreProgress, RestoreRequest, ScanResult,
-    SessionId, ShardHeartbeat, StoredRange, StreamLayout, StreamSpec, StreamStatus, Target, UsageScope, Watch,
-    WatchMode, WatchedStream, WholeFrames,
+    GroupEnvelope, GroupMessage, GroupQuery, LastAdministrator, LeaderId, LeadershipCommand, LeaseRequest, Losses,
+    MarkLost, Op, Origin, PeerMessage, Produce, ProducersAction, ProducersRequest, Provision, Read, ReadBatch,
+    ReadStart, ReplicaLag, Reply, RestoreAction, RestoreProgress, RestoreRequest, ScanResult, SessionId,
+    ShardHeartbeat, StoredRange, StreamLayout, StreamSpec, StreamStatus, Target, UsageScope, Watch, WatchMode,
+    WatchedStream, WholeFrames,
 };
 use crate::format::codec::{Malformed, Reader, Writer};
 use crate::format::peer::SnapshotMessage;
@@ -413,7 +415,7 @@ fields!(Appended { start, end, tail, stream, class, times } without trim_point);
 fields!(AppendTimes { arrived_us, admitted_us, submitted_us, durable_us });
 fields!(ReadBatch { runs, records_count, metered_bytes, last, arrived_s });
 fields!(StreamLayout { info, config, class, group, tail, stored_bytes, replicas, base, own });
-fields!(LineageStatus { applied_index, unsaved_age_ms, is_rewinding, trimmed, trimmed_count });
+fields!(SavedGroup { group, term, index, base_index, chunks });
 fields!(ReplicaLag { id, is_leader, lag_entries });
 fields!(StoredRange { start, end, disk_start, tier_end });
 fields!(LeaseInfo { holder, duration, generation, expires_in_ms });

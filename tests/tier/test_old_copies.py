@@ -27,7 +27,7 @@ def run(*arguments):
 def wait_for_upload(folder):
     """Waits until the recovery point shows that the tier has the records that were just appended."""
     appended_ms, path = time.time() * 1000, folder / "tier/recovery-point"
-    wait_until(lambda: path.exists() and int(path.read_text()) > appended_ms, "the tier has all records", 60)
+    wait_until(lambda: path.exists() and int(path.read_text().split()[1]) > appended_ms, "the tier has all records", 60)
 
 
 def objects(folder):

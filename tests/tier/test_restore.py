@@ -225,6 +225,30 @@ def test_a_missing_or_corrupt_object_is_reported_as_a_loss(lab, streams):
     assert "is complete" not in lab.restore("verified").stdout
 
 
+@pytest.mark.full
+def test_a_restore_promises_no_recovery_point_that_is_corrupt_or_whose_catalog_is_missing(lab):
+    point = "tier/recovery-point"
+    with lab.server("lost") as server:
+        wait_until(lambda: point in lab.bucket.objects, "a recovery point")
+        server.kill()
+    intact = dict(lab.bucket.objects)
+    text = intact[point][0]
+    _, _, term, index, _ = text.splitlines()[1].split()[:5]
+    catalog = f"tier/catalog/00000000/{int(index, 16):016x}-{int(term, 16):016x}"
+    newest = [key for key in lab.bucket.keys("catalog/00000000/") if key >= catalog]
+    faults = {
+        f"{catalog.removeprefix('tier/')} is missing": dict.fromkeys(newest),
+        "recovery-point is corrupt": {point: (text.replace(b"time 1", b"time 3"), time.time())},
+    }
+    assert "nothing that was acknowledged before it is lost" in lab.restore("intact").stdout
+    for number, (message, changes) in enumerate(faults.items()):
+        lab.bucket.objects = {key: value for key, value in (intact | changes).items() if value}
+        restored = lab.restore(f"restored-{number}")
+        assert "recovery point: unknown" in restored.stdout
+        for result in (restored, lab.run("tier", "verify", Bucket.URL)):
+            assert result.returncode == EXIT_CORRUPT and message in result.stderr, result
+
+
 def test_a_restore_from_deltas_needs_one_copy_of_their_base_catalog(lab):
     def names(server):
         return {

@@ -247,6 +247,8 @@ def test_class_with_a_corrupt_or_lost_journal_is_rebuilt_from_the_tier(server, t
     else:
         last = max((tmp_path / "bucket/journal/standard").glob("*-*"))
         last.write_bytes(last.read_bytes()[::-1])
+        for copy in tmp_path.glob("bucket/journal/standard/files/*-copy-*"):
+            copy.unlink()
         assert f"{last.name} is corrupt" in tool("verify", tier).stderr
     stream = reopen(stream, server.start())
     assert stream.append("no").status == 502

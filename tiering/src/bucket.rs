@@ -37,6 +37,7 @@ use crate::hedge::LatencyEstimate;
 use crate::listing::CompleteListings;
 use crate::lookup::{CATALOGS, TierError, chunk_name, parse_chunk_name};
 use crate::pages::PAGE_BYTES;
+use crate::recovery_point::{RECOVERY_POINT, StoredPoint};
 use crate::transport::Connector;
 
 /// Counters of billable object storage requests.
@@ -468,26 +469,25 @@ impl Bucket {
         create(self, &format!("{ABANDONMENTS}/{term:016x}-{skipped:08x}"), Bytes::new()).await
     }
 
-    /// Returns a time before which this tier has every acknowledged change, in Unix milliseconds, if one is stored.
+    /// Reads the object [`RECOVERY_POINT`].
     ///
     /// # Errors
     ///
     /// Fails if the bucket is unavailable.
-    pub async fn recovery_point(&self) -> Result<Option<u64>, TierError> {
-        let text = TierError::unless_lost(self.get_object(RECOVERY_POINT).await)?;
-        Ok(text.and_then(|text| str::from_utf8(&text).ok()?.strip_suffix('\n')?.parse().ok()))
+    pub async fn recovery_point(&self) -> Result<StoredPoint, TierError> {
+        Ok(StoredPoint::decode(TierError::unless_lost(self.get_object(RECOVERY_POINT).await)?.as_deref()))
     }
 
-    /// Replaces the value of [`Bucket::recovery_point`].
+    /// Stores an object, and replaces any of that name. Only the recovery point may get other contents in this way.
     ///
     /// # Errors
     ///
     /// Fails if the bucket is unavailable.
-    pub async fn set_recovery_point(&self, time_ms: u64) -> Result<(), TierError> {
+    pub async fn overwrite(&self, name: &str, object: Bytes) -> Result<(), TierError> {
         self.admit(Operation::Put).await?;
         increment(&REQUESTS.writes);
-        let put = self.store.put(&self.path(RECOVERY_POINT), format!("{time_ms}\n").into()).await;
-        let put = put.map_err(|error| TierError::Unavailable(format!("{RECOVERY_POINT}: {}", error_chain(&error))));
+        let put = self.store.put(&self.path(name), object.into()).await;
+        let put = put.map_err(|error| TierError::Unavailable(format!("{name}: {}", error_chain(&error))));
         self.monitor.record(Operation::Put, put.map(drop))
     }
 
@@ -595,15 +595,36 @@ impl Bucket {
         self.put_if_absent(&format!("{OWNERS}/{number:08x}"), id.to_owned().into()).await.map(drop)
     }
 
+    /// Replaces the corrupt object of generation `number`, which belongs to `id`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the bucket is unavailable.
+    pub async fn repair_owner(&self, number: u32, id: &str) -> Result<(), TierError> {
+        self.overwrite(&format!("{OWNERS}/{number:08x}"), id.to_owned().into()).await
+    }
+
     /// Returns the ID of this location, after setting it to `new` if it has none. The ID is stored as an object, so a
-    /// copy of the bucket has the same ID.
+    /// copy of the bucket has the same ID. The name of an empty object repeats it, and repairs a corrupt or missing one.
     ///
     /// # Errors
     ///
     /// Fails if the bucket is unavailable.
     pub async fn location_id(&self, new: &str) -> Result<String, TierError> {
-        self.put_if_absent(LOCATION_ID, new.to_owned().into()).await?;
-        Ok(String::from_utf8_lossy(&self.get_object(LOCATION_ID).await?).into_owned())
+        let copies: Vec<_> = self.list_sizes(LOCATION_ID_COPIES).await?.into_iter().map(|(id, _)| id).collect();
+        self.put_if_absent(LOCATION_ID, copies.first().map_or(new, String::as_str).to_owned().into()).await?;
+        let stored = String::from_utf8_lossy(&self.get_object(LOCATION_ID).await?).into_owned();
+        match copies.first() {
+            Some(id) if !copies.contains(&stored) => {
+                self.overwrite(LOCATION_ID, id.clone().into()).await?;
+                return Ok(id.clone());
+            }
+            None if !stored.is_empty() && stored.chars().all(|it| it.is_ascii_alphanumeric()) => {
+                create(self, &format!("{LOCATION_ID_COPIES}/{stored}"), Bytes::new()).await?;
+            }
+            Some(_) | None => {}
+        }
+        Ok(stored)
     }
 
     /// Deletes an object. Succeeds if the object does not exist.
@@ -692,11 +713,10 @@ const INITIAL_TAIL_BYTES: u64 = 256 << 10;
 /// Number of concurrent conditional PUTs in a probe.
 const PROBE_WRITERS: u8 = 4;
 const OWNERS: &str = "owner";
-/// The only object that is ever overwritten.
-const RECOVERY_POINT: &str = "recovery-point";
 const CONFIRMED: &str = "confirmed";
 const ABANDONMENTS: &str = "abandon";
 const LOCATION_ID: &str = "place";
+const LOCATION_ID_COPIES: &str = "place.copy";
 /// Part size of a catalog's multipart upload. Smaller catalogs use a single PUT.
 const CATALOG_PART_BYTES: usize = 8 << 20;
 

@@ -31,13 +31,17 @@ async fn small_objects_keep_their_names_and_bytes() {
     bucket.set_abandonment(Some((0x2b, 0x5e))).await.unwrap();
     bucket.confirm_restore(GROUP, 0x2b).await.unwrap();
     bucket.claim_ownership(0x6f, "the-owner").await.unwrap();
-    bucket.location_id("the-place").await.unwrap();
-    bucket.set_recovery_point(1_700_000_000_000).await.unwrap();
-    let expected: [(_, &[u8]); 5] = [
+    bucket.location_id("5f0c").await.unwrap();
+    bucket.overwrite("place", "5f0d".into()).await.unwrap();
+    assert_eq!(bucket.location_id("other").await.unwrap(), "5f0c");
+    let point = crate::recovery_point::RecoveryPoint { time_ms: 1_700_000_000_000, groups: Vec::new() };
+    bucket.overwrite(crate::recovery_point::RECOVERY_POINT, point.encode()).await.unwrap();
+    let expected: [(_, &[u8]); 6] = [
         ("abandon/000000000000002b-0000005e", b""),
         ("confirmed/0000001a/000000000000002b", b""),
         ("owner/0000006f", b"the-owner"),
-        ("place", b"the-place"),
+        ("place", b"5f0c"),
+        ("place.copy/5f0c", b""),
         ("recovery-point", b"1700000000000\n"),
     ];
     assert_objects(&bucket, &expected).await;
@@ -100,10 +104,13 @@ async fn a_journal_keeps_its_names_and_bytes() {
     let commit = with_crc(&[b"MRJ1", &u64s(&[2]), &runs, &u32s(&[3]), &log, &spare, &table, &writes]);
     assert_eq!(zone.get_object("journal/express/00000001-0000000000000000").await.unwrap(), u64s(&[0x77]));
     assert_eq!(zone.get_object("journal/express/00000001-0000000000000003").await.unwrap(), commit);
-    let expected: [(_, &[u8]); 3] = [
+    let expected: [(_, &[u8]); 6] = [
         ("journal/express/begun", b""),
+        ("journal/express/begun.copy", b""),
         ("journal/express/files/00000001-0000000000000001-00000000", &with_crc(&[&full_part])),
+        ("journal/express/files/00000001-0000000000000001-00000000.copy", &with_crc(&[&full_part])),
         ("journal/express/files/00000001-0000000000000001-00000001", &with_crc(&[b"end"])),
+        ("journal/express/files/00000001-0000000000000001-00000001.copy", &with_crc(&[b"end"])),
     ];
     assert_objects(&home, &expected).await;
 }

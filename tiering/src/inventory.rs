@@ -1,10 +1,12 @@
 //! The inventory of a tier: the catalogs and chunks from which a restore rebuilds each group.
 //!
 //! Listings are used to discover objects, never to establish that one is absent. Every catalog records the number of
-//! groups and names its chunks, so these are looked up by name even if a listing omits them.
+//! groups and names its chunks, so these are looked up by name even if a listing omits them. The recovery point names
+//! the newest catalogs in the same way.
 //!
 //! All I/O goes through an [`InventoryStore`], so the simulator runs these functions unchanged.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::time::Duration;
@@ -19,6 +21,7 @@ use table::Row;
 use crate::catalogs::CatalogObject;
 use crate::chunk::{Chunk, ChunkId};
 use crate::lookup::{CATALOGS, TierError, chunk_name};
+use crate::recovery_point::{RecoveryPoint, SavedGroup};
 
 /// Read access to a tier. Every method fails if the bucket is unavailable.
 pub trait InventoryStore {
@@ -115,7 +118,8 @@ pub struct TieredGroup {
     pub chunks: Vec<(Chunk, Vec<Row>)>,
     /// Chunks that are listed in the catalog but missing, and corrupt chunks.
     pub missing: Vec<Chunk>,
-    /// Names of corrupt notes that are newer than `catalog`, and of the objects that make newer catalogs unusable.
+    /// Names of corrupt notes that are newer than `catalog`, of the objects that make newer catalogs unusable, and of
+    /// missing chunks that only the recovery point names.
     pub corrupt: Vec<String>,
     /// A term that no object of the group exceeds, including objects that are not used.
     pub term_max: u64,
@@ -154,19 +158,33 @@ pub fn missing_catalog(group: GroupId) -> String {
 ///
 /// Fails if the bucket is unavailable or contains no catalog.
 pub async fn load(store: &impl InventoryStore, format: CatalogFormat) -> Result<Vec<TieredGroup>, TierError> {
+    load_up_to(store, format, None).await
+}
+
+/// Like [`load`], and also expects the objects of `point`, which must have been read before this call.
+///
+/// # Errors
+///
+/// Fails if the bucket is unavailable or contains no catalog.
+pub async fn load_up_to(
+    store: &impl InventoryStore,
+    format: CatalogFormat,
+    point: Option<&RecoveryPoint>,
+) -> Result<Vec<TieredGroup>, TierError> {
+    let load_one = |id| load_group_up_to(store, id, format, point);
     let listed: BTreeSet<_> = store.list_groups().await?.into_iter().filter(|id| !id.is_class_group()).collect();
-    let loads = stream::iter(&listed | &BTreeSet::from([GroupId::METADATA])).map(|id| load_group(store, id, format));
+    let loads = stream::iter(&listed | &BTreeSet::from([GroupId::METADATA])).map(load_one);
     let mut loaded: BTreeMap<_, _> =
         loads.buffered(CONCURRENT_GROUPS_MAX).map_ok(|group| (group.id, group)).try_collect().await?;
     let counts = loaded.values().filter_map(|group| Some(group.summary(format.summarize)?.groups_count));
     let no_catalog = || TierError::Lost("there is no catalog in this tier: check the URL".to_owned());
-    let groups_count = most_frequent(counts).ok_or_else(no_catalog)?;
+    let groups_count = most_frequent(counts, listed.last().map_or(0, |id| id.0)).ok_or_else(no_catalog)?;
     let mut groups = Vec::new();
     for id in (0..=groups_count).map(GroupId) {
         let group = match loaded.remove(&id) {
             Some(group) => group,
-            None => planted!(load_group(store, id, format).await?, GroupListingTrusted =>
-                TieredGroup { catalog: None, chunks: Vec::new(), ..load_group(store, id, format).await? }),
+            None => planted!(load_one(id).await?, GroupListingTrusted =>
+                TieredGroup { catalog: None, chunks: Vec::new(), ..load_one(id).await? }),
         };
         groups.push(group);
     }
@@ -176,13 +194,14 @@ pub async fn load(store: &impl InventoryStore, format: CatalogFormat) -> Result<
     Ok(groups)
 }
 
-/// Returns the most frequent group count, or the largest of equally frequent ones.
+/// Returns the most frequent group count. Of equally frequent ones, it is the lowest that includes `listed_max`.
 ///
 /// No checksum covers the count in a catalog's header, so a single catalog must not decide it.
-fn most_frequent(counts: impl Iterator<Item = u32>) -> Option<u32> {
+pub fn most_frequent(counts: impl Iterator<Item = u32>, listed_max: u32) -> Option<u32> {
     let mut frequencies = BTreeMap::<u32, usize>::new();
     counts.for_each(|count| *frequencies.entry(count).or_default() += 1);
-    frequencies.into_iter().max_by_key(|&(count, frequency)| (frequency, count)).map(|(count, _)| count)
+    let rank = |&(count, frequency): &(u32, usize)| (frequency, count >= listed_max, Reverse(count));
+    frequencies.into_iter().max_by_key(rank).map(|(count, _)| count)
 }
 
 /// Loads one group, which may be a shard of a storage class.
@@ -195,7 +214,27 @@ pub async fn load_group(
     id: GroupId,
     format: CatalogFormat,
 ) -> Result<TieredGroup, TierError> {
-    let (catalogs, notes) = store.list_catalogs(id).await?;
+    load_group_up_to(store, id, format, None).await
+}
+
+/// Like [`load_group`], and also expects the objects of `point`, which must have been read before this call.
+///
+/// # Errors
+///
+/// Fails if the bucket is unavailable.
+pub async fn load_group_up_to(
+    store: &impl InventoryStore,
+    id: GroupId,
+    format: CatalogFormat,
+    point: Option<&RecoveryPoint>,
+) -> Result<TieredGroup, TierError> {
+    let saved = planted!(point.and_then(|point| point.group(id)), NewestCatalogNotExpected => None);
+    let (mut catalogs, notes) = store.list_catalogs(id).await?;
+    if let Some(expected) = saved.map(SavedGroup::catalog)
+        && catalogs.first().is_none_or(|newest| newest.position() < expected.position())
+    {
+        catalogs.insert(0, expected);
+    }
     let objects = store.list_chunks(id).await?;
     let terms = catalogs.iter().chain(&notes).map(|object| object.term).chain(objects.iter().map(|(id, _)| id.term));
     let term_max = terms.max().unwrap_or(0);
@@ -240,6 +279,11 @@ pub async fn load_group(
     for (chunk, _) in &chunks {
         expected.remove(&chunk.id);
     }
+    // A later catalog lists these chunks itself, or has replaced them.
+    let unlisted_numbers = saved.filter(|saved| (saved.term, saved.index) == (term, index)).map(|saved| &saved.chunks);
+    let found: BTreeSet<_> = chunks.iter().map(|(chunk, _)| chunk.id).chain(expected.keys().copied()).collect();
+    let unlisted_ids = unlisted_numbers.into_iter().flatten().map(|number| ChunkId { term, number: *number });
+    corrupt.extend(unlisted_ids.filter(|chunk| !found.contains(chunk)).map(|chunk| chunk_name(id, chunk)));
     let catalog_age = newest.map(|object| object.age);
     let missing = expected.into_values().collect();
     Ok(TieredGroup {
@@ -375,7 +419,9 @@ mod tests {
 
     #[test]
     fn one_corrupt_catalog_header_does_not_change_the_group_count() {
-        assert_eq!(most_frequent([16, 24, 24].into_iter()), Some(24));
-        assert_eq!(most_frequent([24, 1 << 30, 24].into_iter()), Some(24));
+        assert_eq!(most_frequent([16, 24, 24].into_iter(), 16), Some(24));
+        assert_eq!(most_frequent([24, 1 << 30, 24].into_iter(), 16), Some(24));
+        assert_eq!(most_frequent([1, 1 | 1 << 30].into_iter(), 1), Some(1));
+        assert_eq!(most_frequent([0, 1].into_iter(), 1), Some(1));
     }
 }

@@ -50,6 +50,7 @@ mod purge_mark;
 pub mod read_cache;
 #[cfg(feature = "bucket")]
 mod readahead;
+pub mod recovery_point;
 mod scatter;
 #[cfg(test)]
 #[cfg(feature = "bucket")]

@@ -33,7 +33,7 @@ pub(crate) struct Bucket {
     /// Catalogs whose last part has not been written yet.
     partial_catalogs: BTreeMap<(GroupId, u64, u64), Vec<u8>>,
     /// Notes written after a catalog. Unless the clock runs, they are kept even once a newer catalog covers them.
-    notes: BTreeMap<(GroupId, String), Bytes>,
+    pub(crate) notes: BTreeMap<(GroupId, String), Bytes>,
     /// The bucket's clock, which runs only in the restore scenario, and the time of each catalog and note by name.
     pub(crate) now_us: u64,
     written_us: BTreeMap<String, u64>,

@@ -8,6 +8,7 @@
 //! - Every restored record is the one that was last acknowledged at its sequence number.
 //! - A loss is reported if and only if a catalog or a listed chunk was removed from the bucket.
 //! - Base catalogs and deltas are complete, survive a bad copy, and lose the name of a deleted stream within two days.
+//! - A restore promises no recovery point whose objects it lacks, and a pass of the scrubber repairs the catalogs.
 //! - A restored node deletes no object that predates the restore until the restore is confirmed.
 //! - No Standard stream is hidden or loses a record. Even seeds have such streams, unless they have Kafka or consumers.
 
@@ -16,6 +17,7 @@ mod compaction;
 mod consumer;
 mod kafka;
 pub(crate) mod node;
+mod recovery_point;
 mod transactions;
 
 use std::collections::BTreeMap;
@@ -36,6 +38,7 @@ use self::compaction::RestoreCompaction;
 use self::consumer::RestoreConsumer;
 use self::kafka::RestoreProducer;
 use self::node::RestoreNode;
+use self::recovery_point::Promise;
 use self::transactions::RestoreTransactions;
 use crate::bucket::{Bucket, RestoreView};
 use crate::cluster::classes::SequentialStandardStreams;
@@ -66,6 +69,9 @@ struct RestoreCounts {
     /// Deltas that were written, and those that were read from a bucket with bad objects.
     deltas: u64,
     corrupt_deltas: u64,
+    /// Restores without an object of the recovery point, and bad catalogs and notes that a running node has repaired.
+    broken_promises: u64,
+    repairs: u64,
     /// Restored records that were compared with the model.
     records: u64,
     /// Acknowledged appends to Standard streams.
@@ -91,6 +97,8 @@ struct RestoreScenario {
     transactions: Option<RestoreTransactions>,
     consumer: Option<RestoreConsumer>,
     standard: Option<SequentialStandardStreams>,
+    /// The last recovery point. Like the bucket, it survives restores.
+    promise: Option<Promise>,
     last_attempt: Attempt,
     counts: RestoreCounts,
 }
@@ -145,6 +153,11 @@ pub(crate) fn run_seeds(all: &SeedRange, trace: Option<File>, init_thread: impl 
         sum(|counts| counts.records)
     );
     println!("{} deltas, {} read with bad objects", sum(|counts| counts.deltas), sum(|counts| counts.corrupt_deltas));
+    println!(
+        "{} restores without an object of the recovery point; {} bad catalogs and notes repaired",
+        sum(|counts| counts.broken_promises),
+        sum(|counts| counts.repairs)
+    );
     println!("{} appends to Standard streams acknowledged", sum(|counts| counts.standard_acks));
     if all.scenario.has_kafka {
         let mut transactions = TransactionCounts::default();
@@ -188,6 +201,7 @@ impl RestoreScenario {
             transactions,
             consumer,
             standard,
+            promise: None,
             last_attempt: 0,
             counts: RestoreCounts::default(),
         })
@@ -214,10 +228,18 @@ impl RestoreScenario {
             if self.rng.one_in(300) {
                 self.node.confirm_restore();
             }
+            if self.rng.one_in(10) {
+                self.store_recovery_point()?;
+            }
+        }
+        // The client of transactions must not pause for that long.
+        if self.transactions.is_none() && self.rng.one_in(6) {
+            self.check_repair()?;
         }
         self.node.crash();
         self.transactions.iter_mut().try_for_each(RestoreTransactions::on_crash)?;
         self.check_corrupt_deltas()?;
+        self.check_recovery_point()?;
         if self.rng.one_in(4) {
             return self.node.restart();
         }
@@ -318,7 +340,9 @@ impl RestoreScenario {
         omissions: Option<u64>,
     ) -> Result<(RestoreNode, Vec<String>), ScenarioViolation> {
         let view = RestoreView { bucket: &bucket, omissions };
-        let mut groups = expect_ready(inventory::load(&view, CATALOG_FORMAT))?;
+        // A restore cannot open a chunk without its size, so it rightly reports one that a listing omits.
+        let point = self.promise.as_ref().filter(|_| omissions.is_none()).map(|promise| &promise.point);
+        let mut groups = expect_ready(inventory::load_up_to(&view, CATALOG_FORMAT, point))?;
         for group in &mut groups {
             expect_ready(load_recent_batches(&view, group))?;
         }

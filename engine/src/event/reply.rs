@@ -9,6 +9,7 @@ use model::claim::CreateToken;
 use model::config::{BasinConfig, Cipher, MeteredClass, ResolvedStreamConfig, StreamCipher};
 use model::{BasinId, BasinInfo, Failure, GroupId, LeaseInfo, Position, StreamId, StreamInfo};
 use replication::control::ClusterResponse;
+use tiering::recovery_point::{RecoveryPoint, SavedGroup};
 
 use crate::event::backup::BackupMessage;
 use crate::event::compaction::ScanResult;
@@ -109,6 +110,22 @@ pub struct LineageStatus {
     pub trimmed: Vec<(BasinId, model::StreamName)>,
     /// The number of all such streams.
     pub trimmed_count: u64,
+    /// The newest objects of this leader. `None` before its first catalog, and below feature level 5.
+    pub saved: Option<SavedGroup>,
+}
+
+impl LineageStatus {
+    /// Returns the recovery point that the statuses of all groups prove, if they were requested at `queried_ms`.
+    ///
+    /// Returns `None` if a leader has only an estimate, or if only some name their objects, as during a finalization.
+    #[must_use]
+    pub fn recovery_point(statuses: &[Self], queried_ms: u64) -> Option<RecoveryPoint> {
+        let age_ms = statuses.iter().try_fold(0, |oldest, status| Some(status.unsaved_age_ms?.max(oldest)))?;
+        let mut groups: Vec<_> = statuses.iter().filter_map(|status| status.saved.clone()).collect();
+        groups.sort_unstable_by_key(|saved| saved.group);
+        let is_uniform = groups.is_empty() || groups.len() == statuses.len();
+        is_uniform.then_some(RecoveryPoint { time_ms: queried_ms.saturating_sub(age_ms), groups })
+    }
 }
 
 /// The acknowledgement of a durable append (S2's `AppendAck`).

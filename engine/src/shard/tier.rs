@@ -52,7 +52,9 @@ use crate::shard::log::Log;
 use crate::shard::raft::Replicator;
 use crate::shard::step_budget::StepKind;
 use crate::shard::tier::backpressure::TierBackpressure;
-use crate::shard::tier::catalog::{BaseCatalog, CatalogChanges, CatalogRenewal, CatalogUploads, LastCatalog};
+use crate::shard::tier::catalog::{
+    BaseCatalog, CatalogChanges, CatalogRenewal, CatalogUploads, LastCatalog, SavedObjects,
+};
 use crate::shard::tier::claim_notes::ClaimNotes;
 use crate::shard::tier::eviction::Eviction;
 use crate::shard::tier::flush::{CollectedRows, LogSlice};
@@ -71,6 +73,7 @@ struct GroupTier {
     catalog_changes: CatalogChanges,
     base_catalog: Option<BaseCatalog>,
     catalog_renewal: CatalogRenewal,
+    saved_objects: SavedObjects,
     unsaved: Unsaved,
     /// True if the leader flushes the group once it has uploaded the closed segments.
     is_flush_due: bool,

@@ -204,18 +204,26 @@ fn restore_tier(args: &RestoreArgs, url: &str, backup: Option<&FoundBackup>, mut
         return exit_with_error(EXIT_SETTINGS, error);
     }
     // The objects that are read later have at least the changes before this time.
-    let recovery_point_ms = match runtime.block_on(bucket.recovery_point()) {
-        Ok(time_ms) => time_ms.filter(|_| backup.is_none()),
+    let stored_point = match runtime.block_on(bucket.recovery_point()) {
+        Ok(point) => point,
         Err(error) => return exit_with_error(EXIT_SYSTEM, &error),
     };
-    let source =
-        TierSource { args, url, runtime: &runtime, bucket: &bucket, express: &express, is_backup: backup.is_some() };
+    let point = stored_point.intact().filter(|_| backup.is_none());
+    let source = TierSource {
+        args,
+        url,
+        runtime: &runtime,
+        bucket: &bucket,
+        express: &express,
+        is_backup: backup.is_some(),
+        point,
+    };
     let LoadedTier { groups, target, predecessor, native_count } = match source.load(&mut config) {
         Ok(loaded) => loaded,
         Err(status) => return status,
     };
     let chunks_count: usize = groups.iter().map(|group| group.chunks.len()).sum();
-    let losses: Vec<_> = groups.iter().flat_map(TieredGroup::losses).collect();
+    let losses: Vec<_> = groups.iter().flat_map(TieredGroup::losses).chain(stored_point.loss()).collect();
     let catalog_ages: Vec<_> = groups.iter().map(|group| group.catalog_age).collect();
     let restored = match target {
         Some(target) => restore_directory(target, &config, groups, args.skip.skip_seq_nums)
@@ -238,7 +246,7 @@ fn restore_tier(args: &RestoreArgs, url: &str, backup: Option<&FoundBackup>, mut
     }
     // Lost objects can hold changes of any age.
     let is_complete = losses.is_empty() && streams.iter().all(|stream| stream.lost == 0);
-    let recovery_point_ms = recovery_point_ms.filter(|_| is_complete);
+    let recovery_point_ms = point.filter(|_| is_complete).map(|point| point.time_ms);
     let data = (!args.dry_run).then(|| config.dir.display().to_string());
     let contents =
         format!("{} and {}", pluralize(streams.len() as u64, "stream"), pluralize(chunks_count as u64, "chunk"));

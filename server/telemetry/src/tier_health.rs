@@ -8,6 +8,7 @@ use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use model::{FeatureLevel, Halt};
+use tiering::recovery_point::RecoveryPoint;
 use tokio::sync::watch;
 
 /// The kind of a tier operation.
@@ -30,8 +31,8 @@ pub struct TierHealth {
     has_rejected_bucket: AtomicBool,
     is_superseded: AtomicBool,
     is_diverged: AtomicBool,
-    /// The latest recovery point that this node has determined, in Unix milliseconds.
-    recovery_point_ms: watch::Sender<u64>,
+    /// The latest recovery point that this node has determined.
+    recovery_point: watch::Sender<Option<RecoveryPoint>>,
     /// The feature level that the tier is known to be marked with.
     marked_level: watch::Sender<FeatureLevel>,
     /// The deployment's feature level, with which the leader of group 0 will mark the tier.
@@ -50,14 +51,14 @@ pub struct TierMismatch {
 }
 
 impl TierHealth {
-    /// Records that the tier has every change that was acknowledged before this time, in Unix milliseconds.
-    pub fn set_recovery_point(&self, time_ms: u64) {
-        self.recovery_point_ms.send_replace(time_ms);
+    /// Records that the tier has every change that was acknowledged before this point.
+    pub fn set_recovery_point(&self, point: RecoveryPoint) {
+        self.recovery_point.send_replace(Some(point));
     }
 
     /// Returns a receiver for the values of [`Self::set_recovery_point`].
-    pub fn recovery_points(&self) -> watch::Receiver<u64> {
-        self.recovery_point_ms.subscribe()
+    pub fn recovery_points(&self) -> watch::Receiver<Option<RecoveryPoint>> {
+        self.recovery_point.subscribe()
     }
 
     /// Records that earlier versions refuse the tier, because it is marked with `level`.

@@ -25,8 +25,11 @@ pub async fn read_level(bucket: &Bucket) -> Result<FeatureLevel, TierError> {
     let (catalogs, _) = split_catalogs_and_notes(GroupId::METADATA, files);
     for object in catalogs {
         match bucket.get_range(&object.name, 0..LEVEL_PREFIX_BYTES).await {
-            Ok(prefix) => return Ok(catalog::feature_level(&prefix)),
-            Err(TierError::Lost(_)) => {}
+            Ok(prefix) if catalog::feature_level(&prefix) > FeatureLevel::BASE => {
+                return Ok(catalog::feature_level(&prefix));
+            }
+            // A corrupt catalog shows the base level. No level is ever lowered, so an earlier one gives a bound.
+            Ok(_) | Err(TierError::Lost(_)) => {}
             Err(error @ TierError::Unavailable(_)) => return Err(error),
         }
     }

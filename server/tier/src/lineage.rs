@@ -6,6 +6,7 @@ use engine::driver::TierRequest;
 use engine::event::{Abandonment, AdoptedChange, AdoptionJob, History, HistoryCheck, LeaderId, TierDone};
 use model::GroupId;
 use tiering::chunk_name;
+use tiering::recovery_point::{RECOVERY_POINT, RecoveryPoint};
 
 use super::TierContext;
 use crate::listing::BucketStore;
@@ -26,9 +27,9 @@ impl TierContext {
     pub(crate) async fn store_recovery_points(self: Arc<Self>) {
         let mut points = self.health.recovery_points();
         while points.changed().await.is_ok() {
-            let time_ms = *points.borrow_and_update();
+            let Some(object) = points.borrow_and_update().as_ref().map(RecoveryPoint::encode) else { continue };
             // If this fails, the bucket keeps an earlier time, which is still true.
-            let _ = self.guarded(self.read_cache.bucket().set_recovery_point(time_ms)).await;
+            let _ = self.guarded(self.read_cache.bucket().overwrite(RECOVERY_POINT, object)).await;
         }
     }
 

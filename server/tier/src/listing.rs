@@ -15,8 +15,10 @@ use table::Row;
 use tiering::bucket::Bucket;
 use tiering::catalogs::{CatalogObject, base_names};
 use tiering::inventory::{
-    CatalogSummary, InventoryStore, TieredGroup, load, load_group, missing_catalog, read_newest_catalog,
+    CatalogSummary, InventoryStore, TieredGroup, load, load_group_up_to, load_up_to, missing_catalog,
+    read_newest_catalog,
 };
+use tiering::recovery_point::RecoveryPoint;
 use tiering::{
     Chunk, ChunkId, ChunkSource, MemoryChunkStore, OpenChunk, Sink as _, TierError, chunk_name, journal, read_rows,
 };
@@ -38,10 +40,10 @@ pub async fn check_not_in_use(bucket: &Bucket) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Loads all that a restore needs of the metadata group and the data groups.
-pub async fn load_tier(bucket: &Arc<Bucket>) -> Result<Vec<TieredGroup>, TierError> {
+/// Loads all that a restore needs of the metadata group and the data groups. `point` must have been read earlier.
+pub async fn load_tier(bucket: &Arc<Bucket>, point: Option<&RecoveryPoint>) -> Result<Vec<TieredGroup>, TierError> {
     let store = BucketStore(bucket);
-    let mut groups = load(&store, CATALOG_FORMAT).await?;
+    let mut groups = load_up_to(&store, CATALOG_FORMAT, point).await?;
     let loads = stream::iter(&mut groups).map(|group| load_recent_batches(&store, group));
     loads.buffer_unordered(CHUNK_READ_CONCURRENCY).try_collect::<()>().await?;
     Ok(groups)
@@ -49,15 +51,18 @@ pub async fn load_tier(bucket: &Arc<Bucket>) -> Result<Vec<TieredGroup>, TierErr
 
 /// Like [`load_tier`], while a server may be using the tier. It can delete an object between the listing and the read,
 /// so a loss counts only if it persists.
-pub async fn load_live_tier(bucket: &Arc<Bucket>) -> Result<Vec<TieredGroup>, TierError> {
+pub async fn load_live_tier(
+    bucket: &Arc<Bucket>,
+    point: Option<&RecoveryPoint>,
+) -> Result<Vec<TieredGroup>, TierError> {
     let store = BucketStore(bucket);
-    let mut groups = load_tier(bucket).await?;
+    let mut groups = load_tier(bucket, point).await?;
     for group in &mut groups {
         for _ in 0..RELOADS_MAX {
             if group.losses().is_empty() {
                 break;
             }
-            *group = load_group(&store, group.id, CATALOG_FORMAT).await?;
+            *group = load_group_up_to(&store, group.id, CATALOG_FORMAT, point).await?;
             load_recent_batches(&store, group).await?;
         }
     }
@@ -178,7 +183,7 @@ impl GroupListing {
             ensure!(
                 newest.lost.is_empty(),
                 "cannot read the newest catalog of Raft group {}; missing or corrupt: {}. A restore would use an \
-                 earlier catalog. If the server still runs, restart the group's leader to write a new one",
+                 earlier catalog. If the deployment still runs, `millrace cluster scrub` writes a new one",
                 id.0,
                 newest.lost.join(", ")
             );
@@ -202,6 +207,15 @@ impl GroupListing {
         };
         let names = newest.base_names(self.id).or(is_base.then_some(own));
         Ok(for_each_concurrently(names.into_iter().flatten().collect(), 1, verify).await?.1)
+    }
+
+    /// Prints the catalog that `point` names, if the group has only older ones. Returns the number of such catalogs.
+    /// `point` must have been read before the listing.
+    pub fn report_outdated(&self, point: Option<&RecoveryPoint>) -> usize {
+        let newest = self.catalog.as_ref().map(|(newest, _)| newest.position());
+        let expected = point.and_then(|point| point.group(self.id)).map(|saved| saved.catalog());
+        let missing = expected.filter(|expected| newest.is_some_and(|newest| newest < expected.position()));
+        missing.inspect(|expected| eprintln!("{} is missing", expected.name)).into_iter().count()
     }
 
     /// Returns the chunks that the catalog lists.

@@ -21,6 +21,7 @@ use telemetry::tier_health::TierHealth;
 use tiering::TierError;
 use tiering::bucket::{Bucket, OwnerEntry};
 use tiering::failures::Operation;
+use tiering::recovery_point::StoredPoint;
 
 /// A server's or cluster's claim to the ownership of its tier.
 #[derive(Debug)]
@@ -178,7 +179,15 @@ impl TierClaim {
     pub(crate) async fn check(&self, bucket: &Bucket) -> Result<(), TierError> {
         loop {
             let started_at = Instant::now();
-            let number = match bucket.owner_entry().await? {
+            let listed = bucket.owner_entry().await?;
+            if let Some(number) = self.lost_generation(bucket, listed.as_ref()).await? {
+                tracing::warn!(number, "the object that names the tier's owner is missing; writing it again");
+                bucket.claim_ownership(number, &self.id).await?;
+                if bucket.owner_entry().await?.is_some_and(|entry| entry.number >= number) {
+                    continue;
+                }
+            }
+            let number = match listed {
                 Some(entry) => match self.standing(bucket, &entry).await? {
                     Standing::Foreign(owner) if self.succeeds(&owner) => {
                         self.check_level()?;
@@ -194,6 +203,20 @@ impl TierClaim {
             // If another claimant wins the race, the next iteration sees its claim.
             bucket.claim_ownership(number, &self.id).await?;
         }
+    }
+
+    /// Returns this deployment's generation if the bucket has lost its object. `listed` is the newest that it has.
+    ///
+    /// An empty bucket has no recovery point, and a copy of the tier in the order of the names gets it last.
+    async fn lost_generation(&self, bucket: &Bucket, listed: Option<&OwnerEntry>) -> Result<Option<u32>, TierError> {
+        let first = (self.is_used() && !self.is_superseded()).then_some(1);
+        let lost = self.owned_generation().or(first).filter(|own| listed.is_none_or(|entry| entry.number < *own));
+        Ok(if lost.is_some() && bucket.recovery_point().await? != StoredPoint::Absent { lost } else { None })
+    }
+
+    /// Returns the generation that the last check has found to be this deployment's.
+    fn owned_generation(&self) -> Option<u32> {
+        self.last_check().filter(|last| last.standing == Standing::Owner).map(|last| last.entry.number)
     }
 
     /// Refuses a takeover by a directory that was restored before the tier's owner finalized an upgrade. Its catalogs
@@ -215,7 +238,7 @@ impl TierClaim {
     }
 
     fn succeeds(&self, owner: &str) -> bool {
-        self.origin.iter().chain(&self.restored_from).any(|predecessor| predecessor == owner)
+        self.origin.iter().chain(&self.restored_from).any(|predecessor| is_copy_of(owner, predecessor))
     }
 
     async fn standing(&self, bucket: &Bucket, entry: &OwnerEntry) -> Result<Standing, TierError> {
@@ -229,9 +252,21 @@ impl TierClaim {
             return Ok(Standing::Owner);
         }
         let earlier = bucket.owners_through(entry.number.saturating_sub(1)).await?;
+        let has_owned = |id: &str| earlier.iter().any(|stored| is_copy_of(stored, id));
         // A cluster that has not claimed the tier yet has lost it if its origin has.
-        let has_origin_lost = self.origin.as_ref().is_some_and(|origin| *origin != owner && earlier.contains(origin));
-        let was_owner = has_origin_lost || earlier.contains(&self.id);
+        let has_origin_lost =
+            self.origin.as_ref().is_some_and(|origin| !is_copy_of(&owner, origin) && has_owned(origin));
+        let was_owner = has_origin_lost || has_owned(&self.id);
+        // A deployment with records in the tier has some generation, so it recognises even an empty object.
+        let must_be_own = self.owned_generation() == Some(entry.number) || (self.is_used() && !was_owner);
+        if is_copy_of(&owner, &self.id) || (must_be_own && self.id.starts_with(&owner)) {
+            tracing::warn!(
+                number = entry.number,
+                "the object that names the tier's owner is corrupt; writing it again"
+            );
+            bucket.repair_owner(entry.number, &self.id).await?;
+            return Ok(Standing::Owner);
+        }
         Ok(if was_owner { Standing::Superseded(owner) } else { Standing::Foreign(owner) })
     }
 
@@ -272,6 +307,13 @@ impl TierClaim {
     }
 }
 
+/// Returns true if `stored` is the random ID `id`, possibly truncated or with one corrupt character. The objects with
+/// IDs have no checksum, but two IDs never have [`ID_CHARS_MIN`] characters in common by chance.
+fn is_copy_of(stored: &str, id: &str) -> bool {
+    let equal_count = stored.chars().zip(id.chars()).filter(|(stored, own)| stored == own).count();
+    stored == id || (equal_count >= ID_CHARS_MIN && equal_count + 1 >= stored.chars().count())
+}
+
 /// Returns the time for which a successful check of `bucket` stays valid.
 pub(crate) fn lease(bucket: &Bucket) -> Duration {
     if bucket.is_directory() { Duration::ZERO } else { CHECK_INTERVAL }
@@ -285,6 +327,7 @@ const SUPERSEDED_FILE: &str = "tier-taken-by";
 /// The error for an empty bucket that should hold this server's records.
 const WRONG_BUCKET_MESSAGE: &str = "the bucket is empty, but this server has records in its tier. Check that the directory is mounted and that \
  this is the right bucket. To move a tier, copy all objects before starting the server with the new location";
+const ID_CHARS_MIN: usize = 12;
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 #[cfg(test)]
@@ -350,6 +393,26 @@ mod tests {
         restarted.poll(&bucket).await.expect("it owns the tier again");
         assert!(is_halted(&new) && !is_halted(&restarted));
         assert!(!is_halted(&claim("old", None, &dir.path().join("old"))));
+    }
+
+    #[tokio::test]
+    async fn owner_writes_its_corrupt_or_missing_object_again_and_no_other() {
+        const ID: &str = "5f0c1d9e7a3b4c62";
+        let dir = tempfile::tempdir().expect("a directory");
+        let bucket = bucket_in(dir.path(), "bucket");
+        let object = dir.path().join("bucket/owner/00000001");
+        let first = claim(ID, None, dir.path());
+        first.check(&bucket).await.expect("the tier is unowned");
+        first.mark_used();
+        bucket.overwrite("recovery-point", "1\n".into()).await.expect("reachable");
+        for stored in [Some(&b"5f0c1d9e7a3b4c63"[..]), Some(b"5f\xb0c1d9e7a3b4c62"), Some(b"5f0"), Some(b""), None] {
+            stored.map_or_else(|| fs::remove_file(&object), |bytes| fs::write(&object, bytes)).expect("it exists");
+            claim(ID, None, dir.path()).check(&bucket).await.expect("it is the owner");
+            assert_eq!(bucket.owner().await.expect("reachable"), Some((1, ID.to_owned())), "{stored:?}");
+        }
+        bucket.claim_ownership(2, "").await.expect("reachable");
+        first.check(&bucket).await.expect_err("the empty object is that of a successor");
+        assert!(is_halted(&first));
     }
 
     #[tokio::test]

@@ -1,9 +1,11 @@
-//! The rules of the restore scenario for base catalogs and deltas: deletions, corrupt objects and erasure.
+//! The rules of the restore scenario for base catalogs and deltas: deletions, corrupt objects, their repair,
+//! and erasure.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use engine::event::{Op, StreamSpec};
+use engine::shard::CATALOG_FORMAT;
 use model::GroupId;
 
 use super::{GROUPS, RestoreScenario, named_target};
@@ -32,7 +34,7 @@ impl RestoreScenario {
             if loaded.catalog != self.node.bucket.group(group).catalog || !loaded.corrupt.is_empty() {
                 return Err(violation!("a restore loses something with {copy}, which has a second copy"));
             }
-            // A restore cannot know of a delta that no listing shows.
+            // Only the recovery point reveals a delta that no listing shows.
             for (names, may_delete) in [(copies.to_vec(), true), (vec![delta.name], false)] {
                 let losses = self.corrupt(group, &names, may_delete).group(group).losses();
                 if let Some(name) = names.iter().find(|name| !losses.iter().any(|loss| loss.contains(*name))) {
@@ -41,6 +43,35 @@ impl RestoreScenario {
             }
         }
         Ok(())
+    }
+
+    /// Damages a catalog or a note in the bucket of the running node, which must repair that after a scrub.
+    pub(super) fn check_repair(&mut self) -> Result<(), ScenarioViolation> {
+        self.node.wait_for_catalogs()?;
+        let group = self.rng.pick(&GROUPS);
+        let (catalogs, notes) = self.node.bucket.catalogs_of(group);
+        let position = catalogs[0].position();
+        let mut names = vec![catalogs[0].name.clone()];
+        names.extend(catalogs[0].base_names(group).into_iter().flatten());
+        names.extend(notes.into_iter().take(1).map(|note| note.name));
+        let name = names.swap_remove(self.rng.index(names.len()));
+        self.node.bucket = self.corrupt(group, std::slice::from_ref(&name), true);
+        self.node.request(Op::StartScrub)?;
+        for _ in 0..120 {
+            self.node.run_for(500_000)?;
+            let bucket = &self.node.bucket;
+            let newest = bucket.catalogs_of(group).0.into_iter().next().filter(|newest| newest.position() > position);
+            let is_intact = |name: String| {
+                bucket.catalogs.get(&(group, name)).is_some_and(|bytes| (CATALOG_FORMAT.summarize)(bytes).is_some())
+            };
+            if newest.is_some_and(|newest| newest.base_names(group).into_iter().flatten().all(is_intact))
+                && bucket.group(group).losses().is_empty()
+            {
+                self.counts.repairs += 1;
+                return Ok(());
+            }
+        }
+        Err(violation!("no intact catalog supersedes {name} a minute after a scrub"))
     }
 
     /// Deletes a stream that a base catalog names. Verifies that no catalog names it after two idle days.
@@ -76,15 +107,16 @@ impl RestoreScenario {
         let mut bucket = self.node.bucket.clone();
         for name in names {
             let key = (group, name.clone());
-            let mut bytes = bucket.catalogs.remove(&key).expect("the object exists").to_vec();
+            let objects = if bucket.notes.contains_key(&key) { &mut bucket.notes } else { &mut bucket.catalogs };
+            let mut bytes = objects.remove(&key).expect("the object exists").to_vec();
             // No checksum covers the number of groups, on which a restore lets all catalogs vote.
             let at = GROUPS_COUNT_END + self.rng.index(bytes.len() - GROUPS_COUNT_END);
             match self.rng.index(3) {
                 0 if may_delete => continue,
                 1 => bytes.truncate(self.rng.index(bytes.len())),
-                _ => bytes[at] ^= 0xff,
+                _ => bytes[at] ^= 1 << self.rng.index(8),
             }
-            bucket.catalogs.insert(key, Bytes::from(bytes));
+            objects.insert(key, Bytes::from(bytes));
         }
         bucket
     }

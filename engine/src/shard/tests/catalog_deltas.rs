@@ -237,3 +237,29 @@ fn a_restart_does_not_postpone_the_erasure_of_a_name() {
     skip_hours(&mut rig, 1);
     assert!(!is_in_catalogs(&rig, &deleted));
 }
+
+#[test]
+fn a_pass_of_the_scrubber_replaces_the_base_catalog_of_an_idle_group() {
+    let mut rig = with_idle_streams(rig());
+    delta_bytes_after(&mut rig, |rig| create_streams(rig, "new", 1));
+    assert_eq!(catalogs_after(&mut rig, |_| ()), []);
+    let catalogs = catalogs_after(&mut rig, super::scrubber::scrub);
+    assert!(matches!(catalogs[..], [(CatalogKind::Base, _)]), "{catalogs:?}");
+    assert_eq!(catalogs_after(&mut rig, |_| ()), []);
+}
+
+#[test]
+fn no_flipped_bit_in_a_catalog_passes_except_in_the_number_of_groups() {
+    let mut rig = rig();
+    create_streams(&mut rig, "idle", 1);
+    commit(&mut rig, "group", 1, 1);
+    rig.advance_time(FLUSH_MS);
+    for group in [GroupId::METADATA, GROUP] {
+        let catalog = &rig.disk.catalogs[&group];
+        for bit in (0..8 * catalog.len()).filter(|bit| !(8..12).contains(&(bit / 8))) {
+            let mut flipped = catalog.to_vec();
+            flipped[bit / 8] ^= 1 << (bit % 8);
+            assert!((CATALOG_FORMAT.summarize)(&flipped).is_none(), "bit {bit} of group {}", group.0);
+        }
+    }
+}

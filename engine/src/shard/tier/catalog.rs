@@ -9,10 +9,14 @@
 //!
 //! A large group uploads only its changes since a base catalog (see [`base`]). To everything else in the shard, such a
 //! delta is a catalog like any other.
+//!
+//! A catalog describes what is in memory. Each pass of the scrubber therefore ends with a new full one for every group,
+//! which supersedes any that is corrupt or missing.
 
 mod base;
 mod check;
 mod renewal;
+mod saved;
 
 use bytes::Bytes;
 use model::planted_bugs::planted;
@@ -23,6 +27,7 @@ use tiering::catalogs::{CatalogKind, CatalogObject};
 pub(super) use self::base::BaseCatalog;
 pub(super) use self::renewal::CatalogRenewal;
 use self::renewal::removes_name;
+pub(super) use self::saved::SavedObjects;
 use crate::event::{CatalogPart, Effect, Now, TierJob};
 use crate::format::catalog;
 use crate::format::chunk_list::ChunkListEncoder;
@@ -69,6 +74,8 @@ pub(super) struct CatalogChanges {
     urgent_since_ms: Option<u64>,
     /// The size of the new chunks in bytes. A restore may have to download them.
     pub(super) chunks_bytes: u64,
+    /// True if a pass of the scrubber has ended, so that the next catalog must not depend on a stored one.
+    needs_rewrite: bool,
 }
 
 impl GroupTier {
@@ -79,7 +86,7 @@ impl GroupTier {
 
     /// Returns true if the group's changes can wait for a later catalog.
     fn may_defer_catalog(&self, term: u64, now_us: u64) -> bool {
-        let CatalogChanges { urgent_since_ms, chunks_bytes } = self.catalog_changes;
+        let CatalogChanges { urgent_since_ms, chunks_bytes, .. } = self.catalog_changes;
         let is_current = |last: LastCatalog| last.index > 0 && last.term == term && now_us < last.overdue_us;
         urgent_since_ms.is_none() && self.last_catalog.is_some_and(|last| is_current(last) && chunks_bytes < last.bytes)
     }
@@ -150,11 +157,26 @@ impl Tier {
         state.unsaved.changes_since_ms.get_or_insert(now.wall_ms);
     }
 
+    /// Makes each leader write a full catalog, even if its group is idle.
+    pub(crate) fn rewrite_catalogs(&mut self, step: &Step<'_>) {
+        for group in step.groups.iter().filter(|group| group.leader_state.is_some()) {
+            self.per_group[group.slot].catalog_changes.needs_rewrite = planted!(true, CatalogsNotScrubbed => false);
+        }
+        if step.cx.config.has_tier {
+            self.catalogs.request_check(step.now);
+        }
+    }
+
     /// Records what later catalogs must know of an applied operation.
     pub(crate) fn note_catalog_change(&mut self, group: &Group, op: &ControlOp) {
         let state = &mut self.per_group[group.slot];
         if removes_name(op) {
             state.catalog_renewal.removed_at = (group.applied_term, group.applied_index);
+        }
+        if let ControlOp::ChangeChunks { put, removed, .. } = op
+            && group.leader_state.is_some()
+        {
+            state.saved_objects.on_chunks_changed(group.applied_index, put.map(|chunk| chunk.id), removed);
         }
         if let ControlOp::ChangeChunks { put, removed, .. } = op
             && let Some(base) = state.base_catalog.as_mut().filter(|_| put.is_some() || !removed.is_empty())
@@ -199,14 +221,14 @@ impl Tier {
             && !state.catalog_renewal.is_due(term, step.now.mono_us);
         // Earlier versions refuse the tier from this catalog on, and a finalization waits for it.
         let marks_tier = group.id == GroupId::METADATA && feature_level < group.feature_level(step.cx);
-        let is_time = marks_tier || (step.now.mono_us >= next_us && !may_wait);
+        let is_time = marks_tier || state.catalog_changes.needs_rewrite || (step.now.mono_us >= next_us && !may_wait);
         is_ready && (completes_rewind || (group.applied_index > index && is_time))
     }
 
     /// Returns true if a group must renew its catalogs, but has no entry after the start of the last one.
     fn needs_entry(&self, step: &Step<'_>, group: &Group) -> bool {
         let state = &self.per_group[group.slot];
-        state.catalog_renewal.is_due(group.replica.term(), step.now.mono_us)
+        (state.catalog_changes.needs_rewrite || state.catalog_renewal.is_due(group.replica.term(), step.now.mono_us))
             && group.may_maintain_tier()
             && group.replica.last_index() == state.catalog_index()
             && !step.log.stage().has_part(group.slot)
@@ -323,6 +345,7 @@ impl Tier {
             match &result {
                 Ok(oldest) if upload.next.is_none() => {
                     last.index = upload.index;
+                    state.saved_objects.on_catalog_written(term, upload.index, kind);
                     // A delta waits as long as a full catalog would, so it causes no further requests.
                     last.bytes = state.base_catalog.as_mut().map_or(bytes, |base| base.on_written(kind, bytes));
                     last.overdue_us = now_us + DEFERRED_US_MAX.min(last.bytes * 1_000_000 / DEFERRED_BYTES_PER_S);

@@ -5,6 +5,8 @@
 //! predecessor's changes. They are usually younger than [`usual_age_max_us`], so it assumes that age until it has saved
 //! them. A leader whose changes become older, as during an outage of the bucket, records their time in the log.
 
+use model::Feature;
+
 use crate::event::{LineageStatus, Now};
 use crate::format::lineage::LineageOp;
 use crate::shard::config::ShardConfig;
@@ -74,12 +76,15 @@ impl Tier {
             && step.cx.halt.is_none()
             && self.per_group[slot].unsaved.inherited_since_ms.is_none();
         let trimmed = lineage.trimmed.iter().filter_map(|id| group.applied.streams.get(*id));
+        let names_objects = group.feature_level(step.cx).enables(Feature::RecoveryPointObjects);
+        let saved = self.per_group[slot].saved_objects.describe(group.id, group.replica.term());
         LineageStatus {
             applied_index: group.applied_index,
             unsaved_age_ms: is_known.then(|| self.unsaved_age_ms(group, step.now)),
             is_rewinding: lineage.rewind.is_some(),
             trimmed: trimmed.map(|stream| (stream.basin, stream.name.clone())).collect(),
             trimmed_count: lineage.trimmed_count,
+            saved: saved.filter(|_| names_objects),
         }
     }
 

@@ -17,6 +17,7 @@ use tier::listing::{
 use tier::takeover::take_over;
 use tiering::bucket::Bucket;
 use tiering::journal::JOURNALS;
+use tiering::recovery_point::RecoveryPoint;
 use tiering::{Sink as _, create};
 use tokio::runtime::Runtime;
 
@@ -33,6 +34,8 @@ pub(super) struct TierSource<'a> {
     pub(super) express: &'a [Bucket],
     /// True if the tier is the copy of a backup, which no server has used.
     pub(super) is_backup: bool,
+    /// The stored recovery point, whose objects the tier must have.
+    pub(super) point: Option<&'a RecoveryPoint>,
 }
 
 pub(super) struct LoadedTier {
@@ -60,7 +63,7 @@ impl TierSource<'_> {
 
     fn rehearse(&self, config: &mut NodeConfig) -> Result<LoadedTier, ExitCode> {
         self.run(CHECKING, list_express_objects(self.express))?;
-        let groups = self.run(LOADING, load_live_tier(self.bucket))?;
+        let groups = self.run(LOADING, load_live_tier(self.bucket, self.point))?;
         let native_count = native_fallbacks(&groups)?.count;
         self.choose_segment_size(&groups, config);
         Ok(LoadedTier { groups, target: None, predecessor: None, native_count })
@@ -102,7 +105,7 @@ impl TierSource<'_> {
 
     fn load_groups(&self) -> Result<Vec<TieredGroup>, ExitCode> {
         self.run(LOADING, copy_express_objects(self.bucket, self.express))?;
-        self.run(LOADING, load_tier(self.bucket))
+        self.run(LOADING, load_tier(self.bucket, self.point))
     }
 
     /// Prompts for confirmation if streams become Native. Returns their number.

@@ -13,6 +13,7 @@ use tier::listing::{
     CHUNK_READ_CONCURRENCY, GroupListing, class_groups, for_each_concurrently, verify_chunk, verify_journals,
 };
 use tiering::bucket::Bucket;
+use tiering::inventory::most_frequent;
 use tiering::{Chunk, ChunkId, TierError, chunk_name};
 
 use super::report::Report;
@@ -20,6 +21,8 @@ use super::report::Report;
 /// Verifies the tier. The names of corrupt and missing objects go to stderr as they are found.
 pub(super) async fn verify(bucket: &Arc<Bucket>) -> anyhow::Result<Report> {
     let (mut count, mut lost) = verify_journals(bucket).await?;
+    let point = bucket.recovery_point().await?;
+    lost += point.loss().inspect(|loss| note(loss)).into_iter().count();
     let groups = expected_groups(bucket).await?;
     let progress = progress::bytes("verifying", Some(0));
     if !progress.is_hidden() {
@@ -29,7 +32,7 @@ pub(super) async fn verify(bucket: &Arc<Bucket>) -> anyhow::Result<Report> {
     }
     for id in groups {
         let group = GroupListing::read(bucket, id).await?;
-        lost += progress.suspend(|| group.report_missing());
+        lost += progress.suspend(|| group.report_missing() + group.report_outdated(point.intact()));
         lost += group.verify_base_catalog(bucket).await?;
         let read = |(chunk, bytes)| verify_object(Arc::clone(bucket), id, chunk, bytes, progress.clone());
         for (valid, corrupt) in for_each_concurrently(group.objects, CHUNK_READ_CONCURRENCY, read).await?.0 {
@@ -105,16 +108,15 @@ async fn verify_object(
     }
 }
 
-/// Returns the groups that must have a catalog: all that any catalog counts, and the shards of storage classes.
+/// Returns the groups that must have a catalog: all that the catalogs count, and the shards of storage classes.
 async fn expected_groups(bucket: &Bucket) -> anyhow::Result<BTreeSet<GroupId>> {
     let mut groups: BTreeSet<_> = bucket.list_groups().await?.into_iter().collect();
-    let mut groups_count = 0;
-    for id in groups.iter().filter(|id| !id.is_class_group()) {
-        if let Some((_, summary)) = GroupListing::read(bucket, *id).await?.catalog {
-            groups_count = summary.groups_count;
-            break;
-        }
+    let listed: Vec<_> = groups.iter().copied().filter(|id| !id.is_class_group()).collect();
+    let mut counts = Vec::new();
+    for id in listed.iter().take(COUNT_VOTES) {
+        counts.extend(GroupListing::read(bucket, *id).await?.catalog.map(|(_, summary)| summary.groups_count));
     }
+    let groups_count = most_frequent(counts.into_iter(), listed.last().map_or(0, |id| id.0)).unwrap_or(0);
     groups.extend((0..=groups_count).map(GroupId).chain(class_groups(bucket).await?));
     Ok(groups)
 }
@@ -129,3 +131,5 @@ async fn was_deleted(bucket: &Bucket, group: GroupId, id: ChunkId) -> bool {
 
 const REPAIR_HINT: &str = "if the deployment is running, `millrace cluster scrub --wait` repairs its chunks from the \
                            disks, and names the records that have no intact copy";
+/// The number of catalogs that vote on the number of groups.
+const COUNT_VOTES: usize = 3;

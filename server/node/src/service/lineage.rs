@@ -32,23 +32,23 @@ impl Services {
     ///
     /// An idle deployment publishes nothing, because each value costs a request to the bucket.
     pub async fn publish_recovery_points(&self, tier: &TierHealth, interval: Duration) {
-        // The sum of the applied indexes at the last recovery point, if the tier then had all changes.
-        let mut saved_indexes = None;
+        // The sum of the applied indexes and the objects at the last recovery point, if the tier then had all changes.
+        let mut saved = None;
         loop {
             tokio::time::sleep(interval).await;
             if self.router.leaders().term_if_local(GroupId::METADATA).is_none() {
-                saved_indexes = None;
+                saved = None;
                 continue;
             }
             let queried_ms = now_ms();
             let Ok(statuses) = self.describe_lineages(self.router.leaders().groups().collect()).await else { continue };
-            let oldest = statuses.iter().try_fold(0, |oldest, status| Some(status.unsaved_age_ms?.max(oldest)));
-            let Some(age_ms) = oldest else { continue };
-            let indexes = Some(statuses.iter().map(|status| status.applied_index).sum::<u64>());
-            if indexes != saved_indexes {
-                tier.set_recovery_point(queried_ms.saturating_sub(age_ms));
+            let Some(point) = LineageStatus::recovery_point(&statuses, queried_ms) else { continue };
+            let state = Some((statuses.iter().map(|status| status.applied_index).sum::<u64>(), point.groups.clone()));
+            let has_all_changes = point.time_ms == queried_ms;
+            if state != saved {
+                tier.set_recovery_point(point);
             }
-            saved_indexes = indexes.filter(|_| age_ms == 0);
+            saved = state.filter(|_| has_all_changes);
         }
     }
 

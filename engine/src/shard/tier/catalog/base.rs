@@ -56,7 +56,11 @@ impl GroupTier {
         let has_grown = estimated_bytes > base.estimated_bytes + growth_max;
         let must_go = step.now.mono_us >= base.started_us + OUTDATED_US_MAX
             && self.catalog_renewal.is_outdated((base.term, base.index), base.term);
-        if is_paid_off || has_grown || planted!(must_go, OutdatedBaseKept => false) {
+        if is_paid_off
+            || has_grown
+            || self.catalog_changes.needs_rewrite
+            || planted!(must_go, OutdatedBaseKept => false)
+        {
             CatalogKind::Base
         } else {
             CatalogKind::Delta { base_index: base.index }

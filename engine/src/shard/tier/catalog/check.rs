@@ -10,7 +10,7 @@ use crate::format::catalog;
 use crate::format::codec::Writer;
 use crate::shard::checkpoint::Checkpointer;
 use crate::shard::checkpoint::delta::DeltaCursor;
-use crate::shard::checkpoint::delta::apply::apply_delta;
+use crate::shard::checkpoint::delta::apply::{CATALOG_FORMAT, apply_delta};
 use crate::shard::checkpoint::page::SnapshotPage;
 use crate::shard::context::Context;
 use crate::shard::groups::Groups;
@@ -35,9 +35,10 @@ impl Tier {
             base.bytes.is_some() && groups.leads_in(cx, group.slot, base.term) && has_recorded_all_changes(group)
         };
         let Some(base) = self.per_group[group.slot].base_catalog.as_ref().filter(is_usable) else { return Ok(()) };
-        // A later leader may have deleted it.
+        // A later leader may have deleted it, and a test may have corrupted it.
         let [name, _] = base_names(group.id, base.index, base.term);
-        let Some(stored) = read(&name) else { return Ok(()) };
+        let is_intact = |bytes: &Bytes| (CATALOG_FORMAT.summarize)(bytes).is_some();
+        let Some(stored) = read(&name).filter(is_intact) else { return Ok(()) };
 
         let catalog = apply_delta(&stored, &encode_delta(cx, checkpointer, group, base));
         let catalog = catalog.map_err(|input| format!("a delta does not apply to {name}: bad {input:?}"))?;
