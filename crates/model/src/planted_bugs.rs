@@ -590,6 +590,12 @@ mutations! {
     NewestCatalogNotExpected, "newest-catalog-not-expected", "tiering/src/inventory.rs", "A restore relies on its listing to find the newest catalog and the chunks after it";
     RecoveryPointUnchecked, "recovery-point-unchecked", "tiering/src/recovery_point.rs", "A restore ignores the checksum of the recovery point";
     CatalogsNotScrubbed, "catalogs-not-scrubbed", "engine/src/shard/tier/catalog.rs", "A pass of the scrubber leaves a corrupt or missing catalog as it is";
+    MergeReportsNoChunk, "merge-reports-no-chunk", "engine/src/shard/dispatch/corruption/chunk_repair.rs", "A merge that finds a chunk corrupt does not report it for repair";
+    ReportedChunkEvicted, "reported-chunk-evicted", "engine/src/shard/repair/chunk_reports.rs", "A node evicts its copy of records although it has found their chunk corrupt";
+    FollowerReleasesChunk, "follower-releases-chunk", "engine/src/shard/repair/chunk_pass.rs", "A follower stops keeping the records of a corrupt chunk before the leader has uploaded them";
+    CorruptChunkDropped, "corrupt-chunk-dropped", "engine/src/shard/repair/chunk_pass.rs", "A repair deletes a corrupt chunk although some of its live records have no other copy";
+    CorruptChunkNotErased, "corrupt-chunk-not-erased", "engine/src/shard/repair/chunk_pass.rs", "A record without an intact copy keeps the deleted records of its chunk indefinitely";
+    TruncatedChunkTakenAsWhole, "truncated-chunk-taken-as-whole", "engine/src/read/chunk_pieces.rs", "A repair replaces a truncated chunk with the frames that remain of it";
 }
 
 #[cfg(feature = "mutations")]
