@@ -60,6 +60,14 @@ pub fn basin() -> BasinInfo {
     BasinInfo::new(BASIN_ID, BasinName::try_from(BASIN).expect("a valid name"), 0)
 }
 
+/// Splits a name of the form `BASIN@NAME`. A reader thus supplies the name of a lost basin, to which the encrypted
+/// records of its streams are bound.
+#[must_use]
+pub fn split_supplied_basin(name: &StreamName) -> Option<(BasinName, StreamName)> {
+    let (basin, rest) = name.as_str().split_once('@')?;
+    BasinName::try_from(basin).ok().zip(StreamName::try_from(rest).ok())
+}
+
 /// Returns the class shard that a name in the basin states.
 #[must_use]
 pub fn group_of(name: &StreamName) -> Option<GroupId> {

@@ -57,6 +57,17 @@ impl PendingBasins {
         )
     }
 
+    /// Skips some IDs, whose number depends on the time, unless this leader has already allocated one.
+    ///
+    /// A leader that has not checked the tier may run on an old copy. The other history has then used the next IDs, and
+    /// its Standard and Express streams would appear in the new basin.
+    pub(crate) const fn avoid_ids_of_other_history(&mut self, applied_state: &Metadata, wall_ms: u64) {
+        const SKIPPED_MIN: u64 = 1 << 20;
+        if self.last_id == 0 {
+            self.last_id = applied_state.last_id() + SKIPPED_MIN + wall_ms % SKIPPED_MIN;
+        }
+    }
+
     /// Allocates the ID of a new basin.
     pub(crate) fn allocate(&mut self, applied_state: &Metadata) -> BasinId {
         self.last_id = self.last_id.max(applied_state.last_id()) + 1;

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use engine::event::{Op, Reply, StreamSpec, Target};
-use model::{GroupId, ResolvedStreamConfig};
+use model::{Failure, GroupId, ResolvedStreamConfig};
 
 use super::Cluster;
 use crate::violation::{ScenarioViolation, violation};
@@ -100,10 +100,9 @@ impl Cluster {
     /// Returns whether a restore from the tier has a stream, if there can be one.
     fn is_restorable(&self, target: Target) -> Option<bool> {
         let (mut restored, disk) = self.restore_scratch_shard().ok()?;
-        match restored.execute(&disk, Op::CheckTail { target, create: None })? {
-            Reply::Failed(failure) => matches!(failure, model::Failure::Rejected(_)).then_some(false),
-            reply => matches!(reply, Reply::Tail(_)).then_some(true),
-        }
+        let reply = restored.execute(&disk, Op::CheckTail { target, create: None })?;
+        let exists = matches!(reply, Reply::Tail(_));
+        (exists || matches!(reply, Reply::Failed(Failure::Rejected(_)))).then_some(exists)
     }
 }
 

@@ -10,6 +10,7 @@ use super::keyed_rows::{create_topic_op, topic_op};
 use super::tier::{restored, tiered};
 use crate::event::{Op, Reply};
 use crate::shard::ShardConfig;
+use crate::shard::groups::lineage_work::TierCheck;
 use crate::shard::test_harness::{MemoryDisk, Rig, basin, membership, target};
 
 const FLUSH_MS: u64 = 12_000;
@@ -107,4 +108,15 @@ fn a_restore_deletes_a_basin_that_only_the_catalogs_of_data_groups_have_dropped(
     let mut rig = super::lineage::start(restored(&rig.disk, 0).0);
     rig.advance_time(FLUSH_MS);
     assert_eq!(basins(&rig), [("test-basin".to_owned(), 1)]);
+}
+
+#[test]
+fn a_basin_gets_none_of_the_next_ids_before_its_leader_has_checked_the_tier() {
+    let config = ShardConfig { membership: membership(1, 1), ..tiered() };
+    let mut rig = Rig::recover_with(config, leader().disk).expect("the log is intact").0;
+    rig.is_tier_down = true;
+    rig.advance_time(FLUSH_MS);
+    rig.shard.groups.metadata_mut().leader_state().lineage.check = TierCheck::Due;
+    create_basin(&mut rig, "offline-basin".try_into().expect("valid"));
+    assert!(matches!(&basins(&rig)[0], (name, id) if name == "offline-basin" && *id > 1 << 20));
 }

@@ -293,11 +293,12 @@ impl fmt::Debug for RecordCipher {
 
 /// Returns the permanently unique identity of a stream: its names and its IDs (docs/contributors/formats.md).
 fn identity(cipher: Cipher, target: &Target, stream: StreamId) -> Vec<u8> {
-    // The records of a stream that was set aside are bound to its former name.
+    // The records of a stream that was set aside are bound to its former name. If its basin is lost, the target has
+    // the name that the reader has supplied.
     let former = (target.basin_id == lost_found::BASIN_ID).then(|| FormerName::parse(&target.stream)).flatten();
     let (basin_id, basin, name) = match &former {
-        Some(FormerName { basin_id, basin: Some(basin), stream }) => (*basin_id, basin, stream),
-        Some(_) | None => (target.basin_id, &target.basin, &target.stream),
+        Some(FormerName { basin_id, basin, stream }) => (*basin_id, basin.as_ref().unwrap_or(&target.basin), stream),
+        None => (target.basin_id, &target.basin, &target.stream),
     };
     let mut identity = b"millrace record 1\0".to_vec();
     for part in [cipher_name(cipher), basin.as_str(), name.as_str()] {

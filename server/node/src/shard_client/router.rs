@@ -256,10 +256,21 @@ impl Router {
     /// Returns the target that addresses a stream.
     #[must_use]
     pub fn target(&self, basin: &BasinInfo, stream: StreamName) -> Target {
-        let stated = if basin.id == lost_found::BASIN_ID { lost_found::group_of(&stream) } else { None };
-        let class = stated.filter(|group| self.classes().iter().any(|(class, _)| class == group));
+        let target = self.hashed_target(basin, stream);
+        if basin.id == lost_found::BASIN_ID { self.lost_found_target(target) } else { target }
+    }
+
+    /// Redirects a target to the class shard that its name states.
+    #[cold]
+    fn lost_found_target(&self, target: Target) -> Target {
+        let (basin, stream) = lost_found::split_supplied_basin(&target.stream).unwrap_or((target.basin, target.stream));
+        let class = lost_found::group_of(&stream).filter(|group| self.classes().iter().any(|(it, _)| it == group));
+        Target { group: class.unwrap_or(target.group), basin, stream, ..target }
+    }
+
+    fn hashed_target(&self, basin: &BasinInfo, stream: StreamName) -> Target {
         Target {
-            group: class.unwrap_or_else(|| self.routes.group(Slot::of(&basin.name, &stream))),
+            group: self.routes.group(Slot::of(&basin.name, &stream)),
             basin_id: basin.id,
             basin: basin.name.clone(),
             stream,

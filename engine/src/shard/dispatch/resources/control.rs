@@ -246,7 +246,11 @@ impl Dispatcher {
         if !self.may_use_space(step, GroupId::METADATA, WritePurpose::Data, to) {
             return;
         }
+        let may_be_old_copy = step.cx.config.has_tier && !step.groups.metadata().may_upload();
         let (pending, applied) = step.groups.metadata_mut().pending_and_applied();
+        if may_be_old_copy {
+            pending.basins.avoid_ids_of_other_history(&applied.metadata, step.now.wall_ms);
+        }
         let id = pending.basins.allocate(&applied.metadata);
         let default_retention = step.cx.config.default_retention_at(step.groups.metadata().feature_level(step.cx));
         let info = BasinInfo { default_retention, holder, ..BasinInfo::new(id, name, step.now.wall_ms) };
