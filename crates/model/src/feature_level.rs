@@ -51,6 +51,8 @@ pub enum Feature {
     ExactErasure,
     /// An operation moves a Standard or Express stream without a claim to the lost-and-found basin.
     LostAndFound,
+    /// The files that identify a node or a drive have a second copy, and a shard records its end when it stops.
+    SecondCopies,
 }
 
 /// The feature levels that a node stores in its data directory. They differ only during a finalization.
@@ -100,7 +102,7 @@ impl FeatureLevel {
 
 impl Feature {
     /// All features above [`FeatureLevel::BASE`].
-    pub const ALL: [Self; 15] = [
+    pub const ALL: [Self; 16] = [
         Self::SkipTimes,
         Self::UploadPositions,
         Self::CatalogDeltas,
@@ -116,6 +118,7 @@ impl Feature {
         Self::ChunkReports,
         Self::ExactErasure,
         Self::LostAndFound,
+        Self::SecondCopies,
     ];
 
     /// Returns the first level that has the feature.
@@ -128,6 +131,7 @@ impl Feature {
             Self::PieceKindChecksums
             | Self::ExclusiveLeases
             | Self::KeyChecks
+            | Self::SecondCopies
             | Self::TokenIssuers
             | Self::LostAndFound
             | Self::FailureCounts
@@ -162,6 +166,7 @@ impl Feature {
             Self::LostAndFound => "the basin millrace-lost-found, for streams that a restore has left without a name",
             Self::ExclusiveLeases => "the refusal of appends without a fencing token while a lease is held",
             Self::KeyChecks => "the check that a new encrypted stream has one key, with its option allow_multiple_keys",
+            Self::SecondCopies => "second copies of the files that identify a node, from which a start repairs them",
             Self::PieceKindChecksums => "a more complete checksum in the checkpoints on the local disks",
             Self::RetentionForEver => {
                 "an INFINITE RETENTION instead of 7 days for new basins and topics and for Kafka's offsets, unless \

@@ -596,6 +596,10 @@ mutations! {
     CorruptChunkDropped, "corrupt-chunk-dropped", "engine/src/shard/repair/chunk_pass.rs", "A repair deletes a corrupt chunk although some of its live records have no other copy";
     CorruptChunkNotErased, "corrupt-chunk-not-erased", "engine/src/shard/repair/chunk_pass.rs", "A record without an intact copy keeps the deleted records of its chunk indefinitely";
     TruncatedChunkTakenAsWhole, "truncated-chunk-taken-as-whole", "engine/src/read/chunk_pieces.rs", "A repair replaces a truncated chunk with the frames that remain of it";
+    ShortSegmentUnused, "short-segment-unused", "engine/src/log/recovery/segment_damage.rs", "Recovery takes the missing part of a truncated segment for unused";
+    CutExtentTorn, "cut-extent-torn", "engine/src/log/recovery/segment_damage.rs", "Recovery takes an extent that a truncated segment has cut for a torn write";
+    DamagedSegmentRefused, "damaged-segment-refused", "engine/src/shard/recovery/recover.rs", "An unused segment that is truncated or has a corrupt header prevents the start";
+    SecondCheckpointUnverified, "second-checkpoint-unverified", "engine/src/shard/recovery/recover.rs", "Recovery rewrites a corrupt copy of the checkpoint without reporting it";
 }
 
 #[cfg(feature = "mutations")]

@@ -71,6 +71,7 @@ impl FormatReport {
             | Feature::ExactErasure
             | Feature::PieceKindChecksums
             | Feature::TokenIssuers
+            | Feature::SecondCopies
             | Feature::LostAndFound
             | Feature::RetentionForEver => false,
         };
