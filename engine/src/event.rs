@@ -50,6 +50,7 @@ pub use crate::format::keyed_rows::RowChange;
 pub use crate::format::lineage::Abandonment;
 pub use crate::format::map_rows::apply_map_rows;
 pub use crate::format::peer::PeerMessage;
+pub use crate::log::examination::{Examination, ExaminationJob};
 pub use crate::log::index_job::{MergeJob, TableDone, TableJob};
 pub use crate::log::segments::PrepareFailure;
 pub use crate::log::tier_job::{

@@ -3,6 +3,7 @@
 
 pub mod buffer;
 pub mod chunk_check;
+pub mod examination;
 pub mod extent;
 pub(crate) mod extent_walk;
 pub mod frame_directory;

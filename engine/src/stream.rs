@@ -9,6 +9,7 @@ pub(crate) mod checkpoint_row;
 pub(crate) mod config_codec;
 pub(crate) mod deleted_basins;
 pub mod encryption;
+pub(crate) mod holes;
 pub mod index;
 pub mod key_rule;
 pub mod lease;

@@ -657,10 +657,19 @@ impl Bucket {
             }
             self.store.get_range(&path, range.clone()).await
         };
-        let bytes = self.read_latency.hedged(read).await;
-        let bytes = self.monitor.record(Operation::Get, bytes.map_err(|error| to_tier_error(name, &error)))?;
-        let is_complete = bytes.len() as u64 == range.end - range.start;
         let short = || TierError::Lost(format!("{name}: object is shorter than expected"));
+        let bytes = match self.read_latency.hedged(read).await {
+            // The stores have no common error for a range that starts after the end of the object.
+            Err(error)
+                if error_chain(&error).to_lowercase().contains("range")
+                    && self.store.head(&path).await.is_ok_and(|object| object.size < range.end) =>
+            {
+                Err(short())
+            }
+            result => result.map_err(|error| to_tier_error(name, &error)),
+        };
+        let bytes = self.monitor.record(Operation::Get, bytes)?;
+        let is_complete = bytes.len() as u64 == range.end - range.start;
         if is_complete { Ok(bytes) } else { Err(short()) }
     }
 }

@@ -277,6 +277,11 @@ pub fn applied_index_in(header: &[u8]) -> Option<u64> {
     (crc32c::crc32c(fields) == u32::from_le_bytes(*crc)).then(|| u64::from_le_bytes(*index))
 }
 
+/// Returns true if an object starts with the intact header of this chunk.
+pub(crate) fn is_header_of(group: GroupId, id: ChunkId, object: &[u8]) -> bool {
+    applied_index_in(object).is_some_and(|index| object[..32] == header(group, id, index)[..32])
+}
+
 fn header(group: GroupId, id: ChunkId, applied_index: u64) -> [u8; HEADER_BYTES] {
     let mut header = [0; HEADER_BYTES];
     header[..8].copy_from_slice(b"MRCHUNK1");

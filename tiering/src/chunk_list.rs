@@ -99,6 +99,14 @@ impl IndexedChunkList {
         self.page_numbers.contains_key(&id)
     }
 
+    /// Returns the chunk with this ID.
+    #[must_use]
+    pub fn find(&self, id: ChunkId) -> Option<&Chunk> {
+        let number = self.page_numbers.get(&id)?;
+        let at = self.list.pages.partition_point(|(other, _)| other < number);
+        self.list.pages[at].1.iter().find(|chunk| chunk.id == id)
+    }
+
     /// Removes the chunks in `removed`, and inserts `added` at the position of the first of them. If the list has none
     /// of them, `added` is appended.
     pub fn replace(&mut self, removed: &[ChunkId], mut added: Option<Chunk>) {

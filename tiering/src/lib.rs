@@ -13,6 +13,7 @@ mod chunk;
 mod chunk_index;
 mod chunk_list;
 mod conditional_put;
+mod decoded_chunk;
 #[cfg(feature = "bucket")]
 mod direct_io;
 #[cfg(feature = "bucket")]
@@ -69,6 +70,7 @@ pub use chunk::{
 pub use chunk_index::ChunkIndex;
 pub use chunk_list::{ChunkList, IndexedChunkList};
 pub use conditional_put::{CreateOutcome, Sink, create};
+pub use decoded_chunk::DecodedChunk;
 pub use lookup::{
     CATALOGS, ChunkListUpdate, ChunkRegistry, ChunkSource, DISTANT_CHUNKS_MAX, StreamRange, TierError, TierQuery,
     catalog_name, chunk_name, list_streams, note_name, parse_chunk_name, read_rows,

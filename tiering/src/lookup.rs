@@ -253,6 +253,31 @@ pub(crate) async fn locate<S: ChunkSource + Sync>(
     empty.ok_or_else(|| first_corruption.unwrap_or_else(|| record_not_found(query)))
 }
 
+/// Continues a read of one row that has failed with `error`, with each nearby chunk that has its first record. The
+/// repair of a chunk with holes uploads the other records of its corrupt rows in a further chunk.
+pub(crate) async fn read_duplicate<S: ChunkSource + Sync, T, F: Future<Output = Result<T, TierError>>>(
+    source: &S,
+    chunks: &ChunkIndex,
+    query: TierQuery,
+    error: TierError,
+    read_run: impl Fn(FrameLocation) -> F,
+) -> Result<Vec<T>, TierError> {
+    let mut distant_count = 0;
+    for (distance_s, chunk) in chunks.nearest(query.arrived_s) {
+        distant_count += usize::from(distance_s > 0);
+        if query.bytes_max > 0 || distant_count > DISTANT_CHUNKS_AFTER_CORRUPTION_MAX {
+            break;
+        }
+        let located = TierError::unless_lost(locate_in_chunk(source, chunk, query).await)?.flatten();
+        if let Some(run) = located.filter(|run| !run.starts_empty)
+            && let Some(frames) = TierError::unless_lost(read_run(run).await)?
+        {
+            return Ok(vec![frames]);
+        }
+    }
+    Err(error)
+}
+
 fn record_not_found(TierQuery { group, stream, from_seq_num, .. }: TierQuery) -> TierError {
     TierError::Lost(format!("no chunk of Raft group {} has record {from_seq_num} of stream {}", group.0, stream.0))
 }

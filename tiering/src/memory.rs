@@ -14,7 +14,7 @@ use table::Row;
 use crate::chunk::{Chunk, ChunkId, OpenChunk};
 use crate::lookup::{
     ChunkRegistry, ChunkSource, FrameLocation, StreamRange, TierError, TierQuery, chunk_name, list_streams, locate,
-    lost, read_frames, read_rows, read_unit_directory,
+    lost, read_duplicate, read_frames, read_rows, read_unit_directory,
 };
 use crate::scatter::{TierRead, gather, locate_runs};
 use crate::survey::{Coverage, survey};
@@ -49,7 +49,9 @@ impl MemoryChunkStore {
         let read_run = |run: &FrameLocation| {
             verify(&self.read_run(group, run)?).ok_or_else(|| lost(group, run.open.chunk(), "frames are corrupt"))
         };
-        expect_ready(gather(runs.iter().map(read_run).map(ready).collect(), std::future::pending()))
+        expect_ready(gather(runs.iter().map(read_run).map(ready).collect(), std::future::pending())).or_else(|error| {
+            expect_ready(read_duplicate(self, &chunks, read.query, error, |run| ready(read_run(&run))))
+        })
     }
 
     /// Searches the registered chunks for the row with a record, or else for the next row of its stream.

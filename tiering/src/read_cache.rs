@@ -18,6 +18,7 @@ use bytes::Bytes;
 use model::{GroupId, ShardId, StreamId};
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{DefaultHashBuilder, OptionsBuilder, Weighter};
+use table::Row;
 use tokio::sync::Semaphore;
 
 use self::metadata::MetadataSource;
@@ -29,7 +30,7 @@ use crate::failures::Operation;
 use crate::fetch_pool::FetchPool;
 use crate::lookup::{
     ChunkListUpdate, ChunkRegistry, FrameLocation, StreamRange, TierError, TierQuery, chunk_name, list_streams, locate,
-    locate_in_chunk, lost, read_frames,
+    locate_in_chunk, lost, read_duplicate, read_frames, read_rows,
 };
 use crate::progress::{self, Progress};
 use crate::readahead::{PrefetchRequest, PrefetchRun, RUN_BYTES, ReaderHandle, ReaderTracker};
@@ -142,6 +143,15 @@ impl ReadCache {
         listing
     }
 
+    /// Reads all rows of a chunk's table.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the bucket is unavailable, or the table is missing or corrupt.
+    pub async fn read_rows(&self, group: GroupId, chunk: &Chunk) -> Result<Vec<Row>, TierError> {
+        read_rows(&MetadataSource::for_scans(self), group, chunk).await
+    }
+
     /// Searches the chunks of `shard` for the row with a record, or else for the next row of its stream. Beyond those
     /// that cover the record's arrival time, it searches `distant_max` chunks.
     ///
@@ -166,8 +176,16 @@ impl ReadCache {
     ) -> Result<Vec<T>, TierError> {
         match self.read_once(shard, read, &verify).await {
             Err(TierError::Lost(_)) => {
-                self.evict_tables(read.query.group);
-                self.read_once(shard, read, &verify).await
+                let group = read.query.group;
+                self.evict_tables(group);
+                let error = match self.read_once(shard, read, &verify).await {
+                    Err(error @ TierError::Lost(_)) => error,
+                    result @ (Ok(_) | Err(TierError::Unavailable(_))) => return result,
+                };
+                let verify = &verify;
+                let read_run = |run: FrameLocation| async move { self.read_run(group, &run, verify).await };
+                let source = MetadataSource::for_lookups(self);
+                read_duplicate(&source, &self.chunks(shard, group), read.query, error, read_run).await
             }
             result @ (Ok(_) | Err(TierError::Unavailable(_))) => result,
         }

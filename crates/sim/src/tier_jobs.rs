@@ -129,6 +129,8 @@ impl Disk {
             }
             TierJob::Verify(group, chunk) if fails => TierDone::Verified(group, chunk.id, Err(slow_down_error())),
             TierJob::Verify(group, chunk) => verify_in_memory(&tier.chunks, group, &chunk),
+            TierJob::Examine(job) if fails => TierDone::Examined(job.group, job.chunk.id, Err(slow_down_error())),
+            TierJob::Examine(job) => job.perform_in_memory(&tier.chunks),
             TierJob::ReadHeader(group, chunk) => TierDone::HeaderRead(fail_if(
                 fails,
                 tier.chunks.get_range(group, chunk, 0..tiering::HEADER_BYTES as u64),

@@ -19,6 +19,7 @@ use crate::format::frame::FrameHeader;
 use crate::format::lineage::{Abandonment, Rewind, TierWriter};
 use crate::format::lsn::{Geometry, Lsn, SegmentNo};
 use crate::log::chunk_check::OmittedRecords;
+use crate::log::examination::{Examination, ExaminationJob};
 use crate::log::frame_directory::FrameDirectory;
 
 /// A job for the tier.
@@ -37,6 +38,8 @@ pub enum TierJob {
     ListStreams(GroupId, Chunk, Option<StreamId>),
     /// Download a whole chunk, and verify it with [`crate::log::chunk_check::check_chunk`].
     Verify(GroupId, Chunk),
+    /// Download a chunk that may be corrupt, and find out which of its records the tier lacks.
+    Examine(ExaminationJob),
     /// Read the header of a chunk.
     ReadHeader(GroupId, ChunkId),
     /// List the objects of a group that are so old that their uploader has either committed them to the group or never
@@ -72,6 +75,7 @@ impl TierJob {
             Self::Survey(job) => TierDone::Surveyed(job.id, Err(error)),
             Self::ListStreams(..) => TierDone::StreamsListed(Err(error)),
             Self::Verify(group, chunk) => TierDone::Verified(*group, chunk.id, Err(error)),
+            Self::Examine(job) => TierDone::Examined(job.group, job.chunk.id, Err(error)),
             Self::ReadHeader(..) => TierDone::HeaderRead(Err(error)),
             Self::ListGcCandidates(_) => TierDone::GcCandidatesListed(Err(error)),
             Self::Catalog(_) => TierDone::CatalogWritten(Err(error)),
@@ -115,6 +119,8 @@ pub enum TierDone {
     StreamsListed(Result<ChunkStreams, TierError>),
     /// The result of [`TierJob::Verify`].
     Verified(GroupId, ChunkId, Result<OmittedRecords, TierError>),
+    /// The result of [`TierJob::Examine`]. It fails only if the bucket is unavailable.
+    Examined(GroupId, ChunkId, Result<Box<Examination>, TierError>),
     /// The result of [`TierJob::ReadHeader`].
     HeaderRead(Result<Bytes, TierError>),
     /// The result of [`TierJob::ListGcCandidates`].
@@ -209,17 +215,20 @@ pub struct ChunkMergeJob {
     pub chunks: Vec<Chunk>,
     /// If set, the job drops the dead records. Otherwise it keeps all.
     pub purge: Option<Purge>,
-    /// If set, the job puts these records in place of the marker for their absence.
+    /// If set, the job has no input chunks, and writes these frames.
     pub patch: Option<ChunkPatch>,
 }
 
-/// Records that an upload had to leave out, and of which a copy has been found since.
+/// The frames that the repair of a chunk has collected.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ChunkPatch {
-    /// The row of the `LOST` frame.
-    pub(crate) marker: Row,
-    /// The frames for all sequence numbers of that row.
-    pub(crate) frames: RepairFrames,
+    /// The chunk that is corrupt, missing, or lacks records.
+    pub(crate) source: ChunkId,
+    /// True if the new chunk replaces `source`. Otherwise it has only frames that reads cannot get from the tier.
+    pub(crate) replaces: bool,
+    pub(crate) runs: RepairFrames,
+    /// The mark for the new chunk.
+    pub(crate) mark: PurgeMark,
 }
 
 /// The live records of a chunk, which its rewrite keeps.

@@ -7,15 +7,13 @@ mod sort;
 use bytes::Bytes;
 use model::planted_bugs::planted;
 use table::{Block, BlockId, FileId, FileOffset, Key, Row, Table};
-use tiering::{Chunk, ChunkBuilder, ChunkId, ChunkOptions, Compression, PurgeMark, TierError, merge};
+use tiering::{Chunk, ChunkBuilder, ChunkId, ChunkOptions, Compression, PurgeMark, TierError, chunk_name, merge};
 
 use crate::format::batch::records_count;
-use crate::format::extent::verify_frames_from;
-use crate::format::frame::{FRAME_HEADER_BYTES, FrameHeader};
-use crate::log::tier_job::{
-    ChunkMergeJob, ChunkPatch, Purge, RepairFrames, SegmentIndex, SegmentRange, UploadJob, UploadedChunk,
-};
+use crate::format::frame::FrameHeader;
+use crate::log::tier_job::{ChunkMergeJob, Purge, RepairFrames, SegmentIndex, SegmentRange, UploadJob, UploadedChunk};
 use crate::log::{BLOCK_BYTES, Lsn};
+use crate::read::chunk_pieces::{ChunkPieces, PieceState};
 use crate::read::chunk_writer::plan::ChunkPlanner;
 use crate::read::chunk_writer::sort::{SortedFrames, is_sparse, span_of};
 use crate::read::raw_frames::read_row_frames;
@@ -25,35 +23,55 @@ impl ChunkMergeJob {
     ///
     /// # Errors
     ///
-    /// If an input is corrupt.
+    /// If frames that the new chunk needs are corrupt.
     pub fn perform(
         &self,
         compression: Compression,
         objects: impl IntoIterator<Item = Bytes>,
     ) -> Result<(Chunk, Vec<u8>), TierError> {
-        let mut parts: Vec<_> = self.chunks.iter().copied().zip(objects).collect();
+        let parts: Vec<_> = self.chunks.iter().zip(objects).collect();
         // A merge keeps the deleted records of its inputs, so it must not postpone their purge.
         let times_s = parts.iter().map(|(chunk, object)| PurgeMark::of(chunk, object).at_s);
         let at_s = planted!(times_s.min(), MergePostponesPurge => times_s.max()).unwrap_or(0);
-        let mark = self.purge.as_ref().map_or(PurgeMark { at_s, live_records: 0 }, |purge| purge.mark);
-        if let Some(ChunkPatch { frames, .. }) = &self.patch {
-            let mut patch = ChunkBuilder::new(self.group, self.id, compression);
-            frames.iter().try_for_each(|(row, frame)| patch.push(row, &[frame]))?;
-            parts.extend(patch.finish()?.map(|(chunk, object)| (chunk, object.into())));
+        let ordered_mark = self.purge.as_ref().map(|purge| purge.mark).or(self.patch.as_ref().map(|patch| patch.mark));
+        let mut runs = self.patch.as_ref().map_or_else(Vec::new, |patch| patch.runs.to_vec());
+        for (chunk, object) in parts {
+            runs.extend(self.kept_runs(chunk, &object)?);
         }
-        let wanted = |row: Row, frames: &[u8]| {
-            if self.patch.as_ref().is_some_and(|patch| patch.marker == row) {
-                return None;
-            }
-            let Some(Purge { live_starts, .. }) = &self.purge else { return Some(row) };
-            let (_, first_live_seq_num) =
-                live_starts[live_starts.binary_search_by_key(&row.key.stream, |(stream, _)| *stream).ok()?];
-            (first_live_seq_num < row.end_seq_num).then(|| without_frames_below(row, frames, first_live_seq_num))
-        };
         let merged = ChunkBuilder::of_leader(self.group, self.id, self.applied_index, compression);
-        let (chunk, mut object) = merge(self.group, merged, parts, wanted, |it| verify_frames_from(it, 0).is_ok())?;
-        mark.write_to(&mut object);
+        let (chunk, mut object) = merge(merged, runs)?;
+        ordered_mark.unwrap_or(PurgeMark { at_s, live_records: 0 }).write_to(&mut object);
         Ok((chunk, object))
+    }
+
+    /// Returns the chunks that the new one replaces.
+    pub(crate) fn replaced(&self) -> Vec<ChunkId> {
+        let repaired = self.patch.iter().filter(|patch| patch.replaces).map(|patch| patch.source);
+        self.chunks.iter().map(|chunk| chunk.id).chain(repaired).collect()
+    }
+
+    fn kept_runs(&self, chunk: &Chunk, object: &Bytes) -> Result<Vec<(Row, Bytes)>, TierError> {
+        let corrupt =
+            || TierError::Lost(format!("{} is corrupt, or is another chunk", chunk_name(self.group, chunk.id)));
+        let ChunkPieces { pieces, is_complete } = ChunkPieces::read(self.group, chunk, object);
+        if !is_complete {
+            return Err(corrupt());
+        }
+        let mut runs = Vec::new();
+        for piece in pieces {
+            let live_from = self.purge.as_ref().map_or(0, |Purge { live_starts, .. }| {
+                let found = live_starts.binary_search_by_key(&piece.row.key.stream, |(stream, _)| *stream);
+                found.map_or(u64::MAX, |at| live_starts[at].1)
+            });
+            if piece.row.end_seq_num <= live_from {
+                continue;
+            }
+            if piece.state == PieceState::Corrupt {
+                return Err(corrupt());
+            }
+            runs.extend(piece.into_live_runs(live_from));
+        }
+        Ok(runs)
     }
 }
 
@@ -205,26 +223,6 @@ impl UploadJob {
     }
 }
 
-/// Removes from a chunk's row the leading frames whose records are all below `first_live_seq_num`.
-fn without_frames_below(mut row: Row, frames: &[u8], first_live_seq_num: u64) -> Row {
-    let first_frame = |row: &Row| row_for_encoded_frame(frames.get(usize::try_from(row.location.offset).ok()?..)?);
-    // A frame that cannot be decoded stays in the row, and fails verification later.
-    while let Some(frame) = first_frame(&row) {
-        row.key.first_seq_num = frame.key.first_seq_num;
-        row.first_timestamp = frame.first_timestamp;
-        if frame.end_seq_num > first_live_seq_num || frame.span_bytes >= row.span_bytes {
-            break;
-        }
-        row.location.offset += u64::from(frame.span_bytes);
-        row.span_bytes -= frame.span_bytes;
-        row.frames_bytes = row.span_bytes;
-        row.frames_count = row.frames_count.saturating_sub(1);
-        row.records_count = row.records_count.saturating_sub(frame.records_count);
-        row.metered_bytes = row.metered_bytes.saturating_sub(frame.metered_bytes);
-    }
-    row
-}
-
 /// Returns whether a row is large and contains almost no frames of other streams.
 const fn is_exclusive_range(row: &Row) -> bool {
     row.frames_bytes >= EXCLUSIVE_RANGE_BYTES_MIN && row.frames_bytes >= row.span_bytes - row.span_bytes / 8
@@ -232,16 +230,12 @@ const fn is_exclusive_range(row: &Row) -> bool {
 
 /// Encodes frames for a chunk.
 pub(crate) fn repair_frames<'a>(frames: impl IntoIterator<Item = &'a (FrameHeader, Bytes)>) -> RepairFrames {
-    let encode = |(header, payload): &(FrameHeader, Bytes)| {
-        (row_for_frame(header, payload), Bytes::from([&header.encode()[..], payload].concat()))
-    };
-    RepairFrames::new(frames.into_iter().map(encode).collect())
+    RepairFrames::new(frames.into_iter().map(|(header, payload)| encode_frame(header, payload)).collect())
 }
 
-/// Returns the index row of the frame at the start of `bytes`, or `None` if it is corrupt.
-fn row_for_encoded_frame(bytes: &[u8]) -> Option<Row> {
-    let header = FrameHeader::decode(bytes).ok()?;
-    Some(row_for_frame(&header, bytes.get(FRAME_HEADER_BYTES..header.frame_bytes())?))
+/// Returns a frame as a chunk stores it, with its row.
+pub(crate) fn encode_frame(header: &FrameHeader, payload: &[u8]) -> (Row, Bytes) {
+    (row_for_frame(header, payload), [&header.encode()[..], payload].concat().into())
 }
 
 /// Returns the index row of a single frame. The chunk builder fills in the location.

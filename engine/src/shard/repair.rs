@@ -12,8 +12,11 @@
 //!            -- holes --> named for the operator
 //! ```
 //!
-//! With a tier, a range counts as repaired only once the tier has it, and its segment is not evicted before.
+//! With a tier, a range counts as repaired only once the tier has it, and its segment is not evicted before. A
+//! corrupt or missing chunk is [reported](chunk_reports) and repaired as a whole, however many ranges it has.
 
+pub(crate) mod chunk_pass;
+pub(crate) mod chunk_reports;
 pub(crate) mod inspector;
 pub(crate) mod loss;
 pub(crate) mod salvage;
@@ -24,6 +27,7 @@ use std::ops::Range;
 
 use model::{BasinId, GroupId, StreamId, StreamName};
 use table::Row;
+use tiering::ChunkId;
 
 use crate::event::Now;
 use crate::format::codec::{Malformed, Reader, Writer};
@@ -32,6 +36,8 @@ use crate::shard::groups::Groups;
 use crate::shard::groups::step::Step;
 use crate::shard::log::Log;
 use crate::shard::read::search::Hole;
+use crate::shard::repair::chunk_pass::ChunkPass;
+use crate::shard::repair::chunk_reports::{ChunkKey, ChunkReports, Progress};
 use crate::stream::index::IndexEntry;
 
 /// Consecutive records of a stream, of which at least one is corrupt or unreadable in the local log or in the tier.
@@ -97,6 +103,8 @@ pub(crate) struct LocalCopy {
 #[derive(Debug, Default)]
 pub(crate) struct Repairs {
     ranges: Vec<ListedRange>,
+    pub(crate) chunks: ChunkReports,
+    pub(crate) passes: Vec<ChunkPass>,
     last_id: u64,
     /// Grows with every change that the operator can see.
     version: u64,
@@ -266,6 +274,31 @@ impl Repairs {
         }
     }
 
+    /// Adds the report of a corrupt chunk. Returns false if that has changed nothing.
+    pub(crate) fn report_chunk(&mut self, key: ChunkKey) -> bool {
+        let is_new = self.chunks.insert(key);
+        if is_new {
+            self.on_changed();
+        }
+        is_new
+    }
+
+    /// Drops the report of a chunk that has proved intact.
+    pub(crate) fn withdraw_report(&mut self, key: ChunkKey) {
+        self.chunks.remove(key);
+        self.on_changed();
+    }
+
+    /// Records the findings of a pass over a chunk.
+    pub(crate) fn end_pass(&mut self, now: Now, pass: &ChunkPass, progress: Option<Progress>) {
+        let was_pending = self.chunks.is_pending(pass.key());
+        self.chunks.end_pass(now, pass.key(), pass.due.term, progress);
+        if was_pending && !self.chunks.is_pending(pass.key()) {
+            self.retry_ranges(pass.due.group);
+        }
+        self.review_at_us = Some(0);
+    }
+
     /// Returns true if a range waits for its repair and includes some of `records`.
     pub(crate) fn is_listed(&self, records: &RecordSpan) -> bool {
         self.unrepaired().any(|range| range.location.records.overlaps(records))
@@ -276,23 +309,34 @@ impl Repairs {
         if self.review_at_us.is_none_or(|at_us| step.now.mono_us < at_us) {
             return false;
         }
-        let before = self.ranges.len();
+        for group in self.chunks.review(step) {
+            self.retry(group);
+            self.on_changed();
+        }
+        let before = self.unrepaired_count;
+        let listed_count = self.ranges.len();
         self.ranges.retain(|range| {
             range.location.records.is_retained(step.groups)
                 && (range.state != RepairState::Repaired || step.now.mono_us < range.due_us)
         });
-        let mut has_changed = self.ranges.len() < before;
+        let mut has_changed = self.ranges.len() < listed_count;
         for range in self.ranges.iter_mut().filter(|range| range.are_holes_trimmed(step.groups)) {
             range.state = RepairState::Pending;
             range.holes.clear();
             range.is_tier_settled = false;
             range.due_us = 0;
             has_changed = true;
+            self.chunks.hurry(|(group, _)| group == range.location.records.group);
         }
         if has_changed {
             self.on_changed();
         }
-        self.review_at_us = (!self.ranges.is_empty()).then_some(step.now.mono_us + REVIEW_US);
+        if self.unrepaired_count < before {
+            // The deleted records may have been the last holes of a chunk.
+            self.chunks.hurry(|_| true);
+        }
+        let is_idle = self.ranges.is_empty() && self.chunks.is_empty() && self.passes.is_empty();
+        self.review_at_us = (!is_idle).then_some(step.now.mono_us + REVIEW_US);
         true
     }
 
@@ -302,8 +346,14 @@ impl Repairs {
         Some((range.id, range.location.clone()))
     }
 
-    /// Makes the attempts for the ranges of a group due, because some of its records have been marked as lost.
+    /// Makes the repairs of a group due, because records have been marked as lost or a chunk has
+    /// been replaced.
     pub(crate) fn retry(&mut self, group: GroupId) {
+        self.chunks.hurry(|(other, _)| other == group);
+        self.retry_ranges(group);
+    }
+
+    fn retry_ranges(&mut self, group: GroupId) {
         for range in self.ranges.iter_mut().filter(|range| range.state != RepairState::Repaired) {
             if range.location.records.group == group {
                 range.due_us = 0;
@@ -371,7 +421,8 @@ impl Repairs {
 
     /// Returns true if a segment has a range that the tier does not serve.
     pub(crate) fn needs_segment(&self, segment: SegmentNo) -> bool {
-        self.unrepaired().any(|range| range.is_in(segment) && range.state != RepairState::InTier)
+        self.chunks.kept().contains(&segment)
+            || self.unrepaired().any(|range| range.is_in(segment) && range.state != RepairState::InTier)
     }
 
     /// Returns true if a corrupt segment may be evicted for lack of space, although its ranges are not repaired.
@@ -379,7 +430,8 @@ impl Repairs {
     /// A read error may be transient, so the records that an upload has left out are read once more before that. If
     /// a replica can then read any of them, it keeps the segment until the tier has them, even if the log stays full.
     pub(crate) fn may_give_up(&self, segment: SegmentNo) -> bool {
-        self.unrepaired().filter(|range| range.is_in(segment)).all(|range| range.is_tier_settled)
+        !self.chunks.kept().contains(&segment)
+            && self.unrepaired().filter(|range| range.is_in(segment)).all(|range| range.is_tier_settled)
     }
 
     /// Records that a segment has been evicted after the verification of its chunks.
@@ -401,8 +453,11 @@ impl Repairs {
         self.ranges.iter().filter_map(|range| range.location.local).any(|local| local.end > start)
     }
 
-    /// Encodes the unrepaired ranges, for the next start.
+    /// Encodes the reported chunks and the unrepaired ranges, for the next start.
     pub(crate) fn encode(&self, w: &mut Writer) {
+        for (group, ChunkId { term, number }) in self.chunks.reported() {
+            w.u32(group.0).u64(CHUNK_TAG.0).u64(term).u64(number.into()).u64(0).u64(0);
+        }
         for RecordLocation { records, local } in self.unrepaired().map(|range| &range.location) {
             w.u32(records.group.0).u64(records.stream.0).u64(records.seq_nums.start).u64(records.seq_nums.end);
             w.u64(local.map_or(0, |local| local.segment.0)).u64(local.map_or(0, |local| local.end.0));
@@ -416,7 +471,12 @@ impl Repairs {
             let records =
                 RecordSpan { group: GroupId(r.u32()?), stream: StreamId(r.u64()?), seq_nums: r.u64()?..r.u64()? };
             let local = LocalCopy { segment: SegmentNo(r.u64()?), end: Lsn(r.u64()?) };
-            repairs.add(RecordLocation { records, local: (local.segment.0 > 0).then_some(local) });
+            if records.stream == CHUNK_TAG {
+                let number = u32::try_from(records.seq_nums.end).map_err(|_| Malformed)?;
+                repairs.report_chunk((records.group, ChunkId { term: records.seq_nums.start, number }));
+            } else {
+                repairs.add(RecordLocation { records, local: (local.segment.0 > 0).then_some(local) });
+            }
         }
         Ok(repairs)
     }
@@ -444,6 +504,8 @@ pub fn merged(ranges: impl IntoIterator<Item = Range<u64>>) -> Vec<Range<u64>> {
     merged
 }
 
+/// A reported chunk is saved like a range of this stream. No stream has the ID, so version 0.8.0 drops the entry.
+const CHUNK_TAG: StreamId = StreamId(u64::MAX);
 /// The number of ranges that a shard lists.
 const RANGES_MAX: usize = 1024;
 /// The interval at which the list is checked for deleted records and due attempts.

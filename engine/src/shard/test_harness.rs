@@ -480,11 +480,11 @@ impl Rig {
             TierJob::UpdateChunks(group, change) => self.known.apply(group, change),
             TierJob::Delete(group, chunks) => chunks.iter().for_each(|chunk| self.disk.tier.delete(group, *chunk)),
             TierJob::ListStreams(group, chunk, after) => {
-                let page = self.disk.tier.list_streams(group, &chunk, after, 2).expect("the chunk exists");
-                let page = ChunkStreams { streams: page.0, has_more: page.1 };
-                self.step(Event::Tier(TierDone::StreamsListed(Ok(page))));
+                let page = self.disk.tier.list_streams(group, &chunk, after, 2);
+                let page = page.map(|(streams, has_more)| ChunkStreams { streams, has_more });
+                self.step(Event::Tier(TierDone::StreamsListed(page)));
             }
-            TierJob::Verify(..) if self.is_tier_down => {
+            TierJob::Verify(..) | TierJob::Examine(_) if self.is_tier_down => {
                 let failed = job.failure(TierError::Unavailable("503 slow down".to_owned()));
                 self.step(Event::Tier(failed.expect("this job has a result")));
             }
@@ -497,6 +497,7 @@ impl Rig {
             TierJob::Verify(group, chunk) => {
                 self.step(Event::Tier(crate::log::chunk_check::verify_in_memory(&self.disk.tier, group, &chunk)));
             }
+            TierJob::Examine(job) => self.step(Event::Tier(job.perform_in_memory(&self.disk.tier))),
             TierJob::ReadHeader(group, chunk) => {
                 let header = self.disk.tier.get_range(group, chunk, 0..tiering::HEADER_BYTES as u64);
                 self.step(Event::Tier(TierDone::HeaderRead(header)));
@@ -535,13 +536,14 @@ impl Rig {
                 self.step(Event::Tier(TierDone::GcCandidatesListed(Ok(Listing { chunks, confirmed_term }))));
             }
             TierJob::Merge(merge) => {
-                let read_object = |chunk: &tiering::Chunk| {
-                    self.disk.tier.get_range(merge.group, chunk.id, 0..chunk.bytes).expect("the chunk exists")
-                };
-                let objects: Vec<_> = merge.chunks.iter().map(read_object).collect();
-                let (chunk, object) = merge.perform(self.packing.compression, objects).expect("the chunks are intact");
-                self.disk.tier.put(merge.group, merge.id, object);
-                self.step(Event::Tier(TierDone::Merged(Ok(chunk))));
+                let read = |chunk: &tiering::Chunk| self.disk.tier.get_range(merge.group, chunk.id, 0..chunk.bytes);
+                let objects: Result<Vec<_>, _> = merge.chunks.iter().map(read).collect();
+                let merged = objects.and_then(|objects| merge.perform(self.packing.compression, objects));
+                let stored = merged.map(|(chunk, object)| {
+                    self.disk.tier.put(merge.group, merge.id, object);
+                    chunk
+                });
+                self.step(Event::Tier(TierDone::Merged(stored)));
             }
             TierJob::Note(job) => {
                 let result = if self.is_tier_down {

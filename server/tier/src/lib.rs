@@ -4,6 +4,7 @@
 mod catalog;
 mod check;
 mod concurrency;
+mod examine;
 pub mod feature_level;
 mod health_probe;
 mod journal;
@@ -254,6 +255,7 @@ impl Tier {
                     threads.spawn(context.list_chunk_streams(group, chunk, after, request))
                 }
                 TierJob::Verify(group, chunk) => threads.spawn(context.verify(group, chunk, request)),
+                TierJob::Examine(job) => threads.spawn(context.examine(job, request)),
                 TierJob::ReadHeader(group, chunk) => threads.spawn(context.read_header(group, chunk, request)),
                 TierJob::ListGcCandidates(group) => threads.spawn(context.list(group, request)),
                 TierJob::Catalog(part) => threads.spawn(context.catalog(part, request)),
@@ -337,7 +339,7 @@ impl TierContext {
         // Do not record the result in the tier's health: an unreadable chunk must not block uploads.
         let merged = self.guarded(self.merge_chunks(merge, &request)).await;
         if let Err(error @ TierError::Lost(_)) = &merged {
-            tracing::error!(%error, "cannot merge chunks of the tier; run `millrace tier verify`");
+            tracing::error!(%error, "cannot merge chunks of the tier; examining them for a repair");
         }
         request.complete(TierDone::Merged(merged));
     }

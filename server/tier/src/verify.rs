@@ -58,7 +58,7 @@ impl TierContext {
         }
     }
 
-    async fn may_be_wrong_bucket(&self) -> bool {
+    pub(crate) async fn may_be_wrong_bucket(&self) -> bool {
         let check = progress::timeout(STALL_LIMIT, self.claim.is_wrong_bucket(self.read_cache.bucket())).await;
         !matches!(check, Some(Ok(false)))
     }

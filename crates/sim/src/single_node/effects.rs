@@ -559,6 +559,10 @@ impl SingleNodeSim {
                 let verified = engine::log::chunk_check::verify_in_memory(chunks, group, &chunk);
                 self.enqueue_event(node, shard, Event::Tier(verified));
             }
+            DiskJob::Tier(TierJob::Examine(job)) => {
+                let examined = job.perform_in_memory(&self.nodes[node].shards[at].disk.tier.chunks);
+                self.enqueue_event(node, shard, Event::Tier(examined));
+            }
             DiskJob::Tier(TierJob::ReadHeader(group, chunk)) => {
                 let chunks = &self.nodes[node].shards[at].disk.tier.chunks;
                 let header = chunks.get_range(group, chunk, 0..tiering::HEADER_BYTES as u64);

@@ -3,8 +3,7 @@
 use std::ops::Range;
 
 use model::{GroupId, NodeId, Position, StreamId};
-use table::Row;
-use tiering::Chunk;
+use tiering::ChunkId;
 
 use crate::format::frame::{FrameHeader, FrameKind, LOST};
 
@@ -49,8 +48,8 @@ pub(crate) struct CopySearch {
     pub(crate) has_surveyed_tier: bool,
     /// See [`Hole::silent`].
     pub(crate) silent: Vec<NodeId>,
-    /// See [`Hole::marker`].
-    pub(crate) marker: Option<(Chunk, Row)>,
+    /// See [`Hole::fault`].
+    pub(crate) fault: Option<ChunkFault>,
 }
 
 /// Consecutive records of which a read has found no intact copy.
@@ -63,13 +62,22 @@ pub(crate) struct Hole {
     pub(crate) arrived_s: u32,
     /// The replicas that have not responded, and so may have the records.
     pub(crate) silent: Vec<NodeId>,
-    /// The chunk and the row that stand for the first record in the tier, if an upload has left it out.
-    pub(crate) marker: Option<(Chunk, Row)>,
+    /// The reason why the tier has not returned the first record, if a chunk should have it.
+    pub(crate) fault: Option<ChunkFault>,
+}
+
+/// A chunk from which a read cannot get its next record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ChunkFault {
+    /// The chunk is corrupt or missing.
+    Corrupt(ChunkId),
+    /// An upload has left the record out.
+    Omitted(ChunkId),
 }
 
 impl Hole {
     pub(crate) const fn new(seq_nums: Range<u64>, timestamp: u64, arrived_s: u32) -> Self {
-        Self { seq_nums, timestamp, arrived_s, silent: Vec::new(), marker: None }
+        Self { seq_nums, timestamp, arrived_s, silent: Vec::new(), fault: None }
     }
 
     /// Returns the [`LOST`] frame for the hole.
@@ -90,9 +98,9 @@ impl CopySearch {
 
     /// Returns the result of a search that has failed, or `None` if the index does not locate the record.
     pub(crate) fn into_hole(self, arrived_s: u32) -> Option<Hole> {
-        let Self { seq_num, end, silent, marker, .. } = self;
+        let Self { seq_num, end, silent, fault, .. } = self;
         let Position { seq_num: end, timestamp } = end?;
         let end = end.min(seq_num.saturating_add(u32::MAX.into()));
-        Some(Hole { seq_nums: seq_num..end, timestamp, arrived_s, silent, marker })
+        Some(Hole { seq_nums: seq_num..end, timestamp, arrived_s, silent, fault })
     }
 }

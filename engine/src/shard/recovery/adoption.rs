@@ -21,7 +21,6 @@
 mod chunks;
 mod copy;
 mod deletions;
-mod holes;
 mod names;
 
 use std::collections::BTreeSet;

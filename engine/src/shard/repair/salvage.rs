@@ -7,11 +7,13 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use model::{Failure, Position};
 use table::Row;
+use tiering::ChunkId;
 
 use crate::event::{Effects, Now, Read, ReadLimits, ReadReply, Reply, ReplyTo};
 use crate::format::frame::FrameHeader;
 use crate::read::raw_frames::{batches_to_frames, gap_frames};
 use crate::shard::groups::Groups;
+use crate::shard::read::reply::busy_reply;
 use crate::shard::read::search::{Copies, Hole};
 use crate::shard::read::{SALVAGE_WORKER, copying_read};
 use crate::shard::repair::loss::LossCheck;
@@ -40,6 +42,8 @@ pub(crate) enum Purpose {
     Omission,
     /// The rebuild of an index table has not found these records on the disk.
     Rebuild,
+    /// The repair of this chunk needs the records of a piece.
+    Chunk(ChunkId),
     /// An administrator wants to mark records as lost.
     Loss(Box<LossCheck>),
 }
@@ -65,6 +69,8 @@ pub(crate) struct Salvage {
     pub(crate) failure: Option<Failure>,
     pub(crate) next_seq_num: u64,
     frames_bytes: usize,
+    /// The number of times that the next read has waited for the repair of a chunk.
+    waits_count: u32,
     /// The time from which the next read may start. `None` while one is in flight.
     ready_at_us: Option<u64>,
 }
@@ -87,6 +93,7 @@ impl Salvages {
             holes: Vec::new(),
             failure: None,
             frames_bytes: 0,
+            waits_count: 0,
             ready_at_us: Some(0),
         };
         self.jobs.insert(self.last_token, salvage);
@@ -128,12 +135,27 @@ impl Salvages {
         }
     }
 
-    /// Ends a read that has found a hole.
+    /// Returns true if a read is the repetition of one that has waited for the repair of a chunk.
+    pub(crate) fn has_waited(&self, to: ReplyTo) -> bool {
+        to.worker == SALVAGE_WORKER && self.jobs.get(&to.token).is_some_and(|job| job.waits_count > 0)
+    }
+
+    /// Ends a read that has found a hole. `may_shrink` is true while the repair of its chunk is pending. That may find
+    /// intact frames which no read can reach, so an administrator's request waits for it.
     ///
     /// An upload waits a little for silent replicas, and then continues. The waiting time is shared, so that a replica
     /// that is down does not cost it for every row.
-    pub(crate) fn on_hole(&mut self, now: Now, token: u64, hole: Hole) {
+    pub(crate) fn on_hole(&mut self, now: Now, token: u64, hole: Hole, may_shrink: bool) {
         let job = self.jobs.get_mut(&token).expect("a salvage waits for its read");
+        if may_shrink && matches!(job.purpose, Purpose::Loss(_)) {
+            job.waits_count += 1;
+            job.ready_at_us = Some(now.mono_us + RETRY_US);
+            if job.waits_count > WAITS_MAX {
+                job.on_reply(now, busy_reply());
+            }
+            return;
+        }
+        job.waits_count = 0;
         if matches!(job.purpose, Purpose::Upload(_)) && !hole.silent.is_empty() {
             let recent = self.silence_us.filter(|(_, latest_us)| now.mono_us < latest_us + SILENCE_RESET_US);
             let first_us = recent.map_or(now.mono_us, |(first_us, _)| first_us);
@@ -180,6 +202,7 @@ impl Salvage {
         self.ready_at_us = Some(now.mono_us);
         let has_client = matches!(self.purpose, Purpose::Loss(_));
         if let Reply::Read(read) = reply {
+            self.waits_count = 0;
             self.add_records(&read);
         } else if let Reply::Failed(failure) = reply
             && (has_client || matches!(failure, Failure::Corrupt(_)))
@@ -254,9 +277,10 @@ impl Salvage {
 
     fn needs_frames(&self) -> bool {
         match &self.purpose {
-            Purpose::Relocation(_) | Purpose::Upload(_) | Purpose::Rebuild | Purpose::Loss(_) => true,
-            Purpose::Attempt(attempt) => attempt.tier_holes.iter().flatten().any(|hole| hole.marker.is_some()),
-            Purpose::Inspection | Purpose::Omission => false,
+            Purpose::Relocation(_) | Purpose::Upload(_) | Purpose::Rebuild | Purpose::Chunk(_) | Purpose::Loss(_) => {
+                true
+            }
+            Purpose::Attempt(_) | Purpose::Inspection | Purpose::Omission => false,
         }
     }
 
@@ -275,6 +299,8 @@ const FRAMES_BYTES_MAX: usize = 16 << 20;
 const EXTENDED_HOLES_MAX: usize = 64;
 /// The pause after a read that has failed for the moment.
 const RETRY_US: u64 = 500_000;
+/// The number of such pauses after which an administrator's request stops waiting for the repair of a chunk.
+const WAITS_MAX: u32 = 16;
 /// The time for which uploads wait for silent replicas before they leave records out.
 const UPLOAD_WAIT_US: u64 = 5_000_000;
 /// After this time without such a hole, uploads wait again.

@@ -143,9 +143,10 @@ fn a_merge_rejects_the_object_of_another_group() {
         rig.disk.tier.objects().find(|(group, ..)| *group == GroupId(1)).expect("the group has a chunk");
     let chunk = *rig.shard.groups[rig.slot(1)].applied.tiered.chunks.get(0).expect("the chunk is listed");
     let merge_into = |group| {
-        let merged = tiering::ChunkBuilder::new(group, id, Compression::None);
-        tiering::merge(group, merged, [(chunk, object.to_vec().into())], |row, _| Some(row), |_| true)
+        let job =
+            crate::event::ChunkMergeJob { group, id, applied_index: 0, chunks: vec![chunk], purge: None, patch: None };
+        job.perform(Compression::None, [object.clone()])
     };
     assert!(merge_into(GroupId(1)).is_ok());
-    assert!(merge_into(GroupId(2)).is_err_and(|error| error.to_string().contains("another Raft group")));
+    assert!(merge_into(GroupId(2)).is_err_and(|error| error.to_string().contains("another chunk")));
 }

@@ -242,6 +242,17 @@ impl Tier {
         delay_s.max(self.garbage.inherited_delay_s.into())
     }
 
+    /// Returns the chunk that is being checked, with its group.
+    pub(crate) fn checked_chunk(&self, groups: &Groups) -> Option<(GroupId, ChunkId)> {
+        let GcCheck { slot, phase, .. } = self.garbage.check.as_ref()?;
+        match phase {
+            GcPhase::FindLiveStream(chunk) | GcPhase::MeasureUsage(chunk, _) | GcPhase::ReadMark(chunk, _) => {
+                Some((groups.get(*slot)?.id, chunk.id))
+            }
+            GcPhase::ListObjects | GcPhase::FindOrphans(..) | GcPhase::ConfirmOrphans(..) => None,
+        }
+    }
+
     /// Takes the check in progress. Returns `None` if this node no longer leads the group in the same term.
     fn take_gc_check(&mut self, cx: &Context, groups: &Groups, now: Now) -> Option<GcCheck> {
         self.garbage.at_us = now.mono_us + PAUSE_US;

@@ -8,6 +8,7 @@
 //! Each record is rewritten once per size class, and large chunks are never merged. If sizes fluctuate, there may never
 //! be eight similar chunks in a row. Once there are many small chunks, the cheapest run of eight is merged instead.
 
+use std::collections::VecDeque;
 use std::ops::Range;
 
 use model::Backoff;
@@ -21,6 +22,7 @@ use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
 use crate::shard::groups::group::Group;
 use crate::shard::groups::step::Step;
+use crate::shard::repair::chunk_reports::{ChunkKey, repairing_term};
 use crate::shard::tier::Tier;
 use crate::stream::op::{ControlOp, MERGE_CHUNKS_MAX};
 
@@ -32,8 +34,9 @@ pub(super) struct ChunkMerger {
     is_due: bool,
     /// A chunk that is waiting to be rewritten without its deleted records.
     pending_rewrite: Option<ChunkRewrite>,
-    /// A chunk that is waiting to get the records that its upload has left out.
-    pending_patch: Option<(GroupSlot, Chunk, ChunkPatch)>,
+    /// The repairs that wait to be written, each with the term in which its frames were collected. There is at most
+    /// one for each concurrent pass.
+    pending_patches: VecDeque<(GroupSlot, Option<u64>, ChunkPatch)>,
     /// The time at which the earliest backoff ends.
     retry_at_us: Option<u64>,
 }
@@ -110,18 +113,34 @@ impl ChunkMerger {
 }
 
 impl Tier {
-    /// Queues a chunk to be rewritten with records that it lacks. The patch may be dropped, so the caller must check
-    /// the tier later.
-    pub(crate) fn queue_patch(&mut self, slot: GroupSlot, chunk: Chunk, patch: ChunkPatch) {
-        self.merger.pending_patch = Some((slot, chunk, patch));
+    /// Queues the result of a chunk's repair. The patch may be dropped, so the caller must check the tier later.
+    pub(crate) fn queue_patch(&mut self, slot: GroupSlot, term: Option<u64>, patch: ChunkPatch) {
+        self.merger.pending_patches.push_back((slot, term, patch));
         self.merger.is_due = true;
     }
 
-    /// Starts a merge if a group that this node leads has enough small chunks, or a chunk to rewrite.
-    pub(crate) fn merge_chunks(&mut self, step: &mut Step<'_>) {
+    /// Returns true until the queued patches have failed, or are in the chunk lists.
+    pub(crate) fn is_patching(&self) -> bool {
+        !self.merger.pending_patches.is_empty()
+            || self.merger.current.as_ref().is_some_and(|it| it.merge.patch.is_some())
+    }
+
+    /// Returns the inputs of the merge in progress.
+    pub(crate) fn merged_chunks(&self) -> Vec<ChunkKey> {
+        let merges = self.merger.current.iter().map(|current| &current.merge);
+        merges.flat_map(|merge| merge.chunks.iter().map(|chunk| (merge.group, chunk.id))).collect()
+    }
+
+    /// Starts a merge if a group that this node leads has enough small chunks, or a chunk to rewrite. The chunks that
+    /// `is_corrupt` accepts are not merged with others.
+    pub(crate) fn merge_chunks(&mut self, step: &mut Step<'_>, is_corrupt: impl Fn(ChunkKey) -> bool) {
         if let Some(MergeInProgress { slot, merge, entry_index: Some(index) }) = &self.merger.current
             && (!step.groups.leads_in(step.cx, *slot, merge.id.term) || step.groups[*slot].applied_index >= *index)
         {
+            // A restore needs the corrupt chunk until a catalog lists its successor.
+            if merge.patch.is_some() && step.groups.leads_in(step.cx, *slot, merge.id.term) {
+                self.request_catalog(*slot, step.now);
+            }
             self.merger.current = None;
         }
         let merger = &mut self.merger;
@@ -132,16 +151,18 @@ impl Tier {
         }
         merger.is_due = true;
         merger.retry_at_us = None;
-        if self.merger.pending_patch.is_none() && self.is_upload_urgent(&step.cx.config, step.log) {
+        if self.merger.pending_patches.is_empty() && self.is_upload_urgent(&step.cx.config, step.log) {
             // Uploads have priority. Merging resumes when they have caught up.
             return;
         }
         let merger = &mut self.merger;
         merger.is_due = false;
-        if let Some((slot, chunk, patch)) = merger.pending_patch.take()
-            && step.groups.get(slot).is_some_and(|group| may_patch(group, &chunk))
-        {
-            return merger.start(step.effects, &mut step.groups[slot], vec![chunk], None, Some(patch));
+        while let Some((slot, term, patch)) = merger.pending_patches.pop_front() {
+            let may_patch =
+                |group: &Group| repairing_term(group) == term && group.applied.tiered.chunks.contains(patch.source);
+            if step.groups.get(slot).is_some_and(may_patch) {
+                return merger.start(step.effects, &mut step.groups[slot], Vec::new(), None, Some(patch));
+            }
         }
         let mut pending_rewrite = merger.pending_rewrite.take();
         for group in step.groups.iter_mut() {
@@ -152,7 +173,7 @@ impl Tier {
             let chunks = &group.applied.tiered.chunks;
             let of_group = pending_rewrite.take_if(|rewrite| rewrite.slot == slot && chunks.contains(rewrite.chunk.id));
             let youngest: Vec<_> = chunks.iter_from(chunks.len().saturating_sub(CANDIDATES_MAX)).copied().collect();
-            let (chunks, kept) = match (of_group, mergeable(&youngest)) {
+            let (chunks, kept) = match (of_group, mergeable(&youngest, |chunk| is_corrupt((group.id, chunk.id)))) {
                 (Some(rewrite), _) => (vec![rewrite.chunk], Some(rewrite.kept)),
                 (None, Some(eight)) => (youngest[eight].to_vec(), None),
                 (None, None) => continue,
@@ -191,7 +212,7 @@ impl Tier {
         };
         state.merge_backoff = None;
         step.cx.stats.tier_merged_total += merge.chunks.len() as u64;
-        let replaced = merge.chunks.iter().map(|chunk| chunk.id).collect();
+        let replaced = merge.replaced();
         let index = step.groups[slot].next_index();
         step.stage_control(slot, ControlOp::ChangeChunks { put: Some(chunk), up_to: 0, removed: replaced }, None);
         self.merger.current = Some(MergeInProgress { slot, merge, entry_index: Some(index) });
@@ -203,15 +224,9 @@ impl Tier {
     }
 }
 
-fn may_patch(group: &Group, chunk: &Chunk) -> bool {
-    group.may_maintain_tier()
-        && group.applied_term == group.replica.term()
-        && group.applied.tiered.chunks.contains(chunk.id)
-}
-
 /// Returns a run of consecutive small chunks to merge.
-fn mergeable(chunks: &[Chunk]) -> Option<Range<usize>> {
-    let size = |chunk: &Chunk| SIZES.iter().position(|max| chunk.frames_bytes < *max);
+fn mergeable(chunks: &[Chunk], is_corrupt: impl Fn(&Chunk) -> bool) -> Option<Range<usize>> {
+    let size = |chunk: &Chunk| SIZES.iter().position(|max| chunk.frames_bytes < *max).filter(|_| !is_corrupt(chunk));
     let first = chunks.len().saturating_sub(CANDIDATES_MAX);
     let young = &chunks[first..];
     let runs = || {
@@ -248,6 +263,7 @@ mod tests {
                 .map(|kib| Chunk { id, bytes: 0, frames_bytes: kib << 10, tail_bytes: 0, arrived_s: (0, 0) })
                 .collect()
         };
+        let mergeable = |chunks: &[Chunk]| mergeable(chunks, |_| false);
         assert_eq!(mergeable(&chunks(&[1; 7])), None);
         assert_eq!(mergeable(&chunks(&[1; 20])), Some(12..20));
         assert_eq!(mergeable(&chunks(&[&[100; 8][..], &[1; 7]].concat())), Some(0..8));

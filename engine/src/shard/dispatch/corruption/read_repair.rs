@@ -21,7 +21,7 @@ use crate::shard::groups::lookup::StreamRef;
 use crate::shard::groups::step::Step;
 use crate::shard::raft::read_repair::{RepairFetch, WantedRecords};
 use crate::shard::read::reply::busy_reply;
-use crate::shard::read::search::{Copies, ReadMode};
+use crate::shard::read::search::{ChunkFault, Copies, ReadMode};
 use crate::shard::read::tier::is_at_timed_skip;
 use crate::shard::read::{PendingRead, Resumption, SALVAGE_WORKER, continue_read_with};
 use crate::shard::repair::{LocalCopy, RecordLocation, RecordSpan};
@@ -114,10 +114,15 @@ impl Dispatcher {
                 read.set_arrived_s(row.arrived_s);
                 let search = read.search();
                 search.limit_hole(Position { seq_num: row.end_seq_num, timestamp: row.last_timestamp });
-                search.marker = (row.records_count == 0).then_some((chunk, row));
+                let fault = if row.records_count == 0 { ChunkFault::Omitted } else { ChunkFault::Corrupt };
+                search.fault = Some(fault(chunk.id));
                 if may_be_intact {
                     return self.reader.fetch_from_tier(step, read);
                 }
+            }
+            Ok(Coverage::Unreadable(chunk, next)) => {
+                read.search().fault = Some(ChunkFault::Corrupt(chunk));
+                next.into_iter().for_each(|next| read.search().limit_hole(next));
             }
             Ok(Coverage::Missing(next)) => next.into_iter().for_each(|next| read.search().limit_hole(next)),
             Err(_) => return step.effects.reply(read.to(), Reply::Failed(Unavailable::TierUnreachable.into())),
@@ -175,8 +180,17 @@ impl Dispatcher {
         }
         let mut search = std::mem::take(read.search());
         let failure = Failure::Corrupt(std::mem::take(&mut search.problem));
+        let mut may_shrink = false;
+        if let Some(ChunkFault::Corrupt(chunk)) = search.fault {
+            let group = read.target().group;
+            // The chunk has proved intact if the report of the first read is gone.
+            if !self.salvages.has_waited(to) {
+                self.report_corrupt_chunk(step, group, chunk);
+            }
+            may_shrink = self.repairs.chunks.is_pending((group, chunk));
+        }
         match search.into_hole(read.arrived_s()).filter(|_| read.mode() != ReadMode::Records) {
-            Some(hole) if to.worker == SALVAGE_WORKER => self.salvages.on_hole(step.now, to.token, hole),
+            Some(hole) if to.worker == SALVAGE_WORKER => self.salvages.on_hole(step.now, to.token, hole, may_shrink),
             Some(hole) => self.replicator.respond_with_hole(to, &hole),
             None => step.effects.reply(to, Reply::Failed(failure)),
         }

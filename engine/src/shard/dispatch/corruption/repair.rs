@@ -6,15 +6,14 @@ use model::planted_bugs::planted;
 use table::Row;
 
 use crate::event::ReadFailure;
-use crate::format::frame::FrameHeader;
 use crate::log::SegmentNo;
-use crate::log::tier_job::ChunkPatch;
 use crate::read::chunk_writer::repair_frames;
 use crate::shard::Dispatcher;
 use crate::shard::deadline::earliest;
 use crate::shard::dispatch::corruption::verification::ask_leader_to_repair;
 use crate::shard::groups::step::Step;
-use crate::shard::read::search::{Copies, Hole, ReadMode};
+use crate::shard::read::search::{ChunkFault, Copies, Hole, ReadMode};
+use crate::shard::repair::chunk_pass::{ChunkPass, SalvagedPiece};
 use crate::shard::repair::inspector::InspectorStep;
 use crate::shard::repair::salvage::{Attempt, Purpose, Salvage, SalvageStep};
 use crate::shard::repair::scrubber::ScrubFinding;
@@ -45,6 +44,7 @@ impl Dispatcher {
             self.are_targets_due = true;
             self.keep_corrupt_segments(step);
             self.start_attempt(step);
+            self.start_chunk_pass(step);
             // A single server cannot start if it has to replay a corrupt extent.
             if !step.cx.config.membership.has_peers
                 && self.repairs.is_any_after(self.checkpointer.active_replay_start())
@@ -61,6 +61,7 @@ impl Dispatcher {
             self.on_scrub_finding(step, finding);
             self.poll_inspector(step);
             self.poll_rebuild(step);
+            self.poll_chunk_passes(step);
         }
         while has_budget(step)
             && let Some(next) = self.salvages.next_step(step.now, step.groups)
@@ -84,6 +85,7 @@ impl Dispatcher {
             self.salvages.next_us(),
             self.scrubber.next_us(step),
             self.indexer.next_rebuild_us(step),
+            self.repairs.passes.iter().any(ChunkPass::is_ready).then_some(0),
             poll_us,
         ]);
         next_us.map(|at_us| at_us.max(step.now.mono_us))
@@ -119,11 +121,16 @@ impl Dispatcher {
     }
 
     pub(super) fn keep_corrupt_segments(&mut self, step: &Step<'_>) {
-        // The journal of a storage class must stay short, and its bucket has the intact copy.
-        if step.cx.config.has_tier && step.cx.config.class_group().is_none() {
-            let corrupt = self.repairs.corrupt_segments(step.log);
-            self.tier.keep_corrupt(step.log, corrupt, |segment| self.repairs.may_give_up(segment));
+        if !step.cx.config.has_tier {
+            return;
         }
+        self.repairs.chunks.update_kept(step);
+        let mut corrupt = self.repairs.chunks.kept().clone();
+        // The journal of a storage class must stay short, and its bucket has the intact copy.
+        if step.cx.config.class_group().is_none() {
+            corrupt.extend(self.repairs.corrupt_segments(step.log));
+        }
+        self.tier.keep_corrupt(step.log, corrupt, |segment| self.repairs.may_give_up(segment));
     }
 
     fn poll_inspector(&mut self, step: &mut Step<'_>) {
@@ -195,8 +202,13 @@ impl Dispatcher {
             Purpose::Attempt(attempt) => match copies {
                 Copies::Tier => self.on_tier_checked(step, attempt, holes),
                 Copies::Disk | Copies::Local => self.on_disk_checked(step, attempt, holes.is_empty()),
-                Copies::All => self.on_copies_checked(step, &attempt, &frames, &holes),
+                Copies::All => self.on_copies_checked(step, &attempt, &holes),
             },
+            Purpose::Chunk(chunk) => {
+                let seq_nums = records.seq_nums.start..next_seq_num;
+                let result = SalvagedPiece { seq_nums, frames, holes, has_failed: failure.is_some() };
+                self.on_piece_salvaged(step, chunk, &records, result);
+            }
             Purpose::Inspection => self.poll_inspector(step),
             Purpose::Omission => {}
             Purpose::Rebuild => self.indexer.on_gap_salvaged(step, frames.iter().map(|(header, _)| *header)),
@@ -213,9 +225,7 @@ impl Dispatcher {
             );
         }
         let seq_nums = &mut attempt.location.records.seq_nums;
-        let markers =
-            holes.iter().filter_map(|hole| hole.marker).map(|(_, row)| row.key.first_seq_num..row.end_seq_num);
-        for corrupt in holes.iter().map(|hole| hole.seq_nums.clone()).chain(markers) {
+        for corrupt in holes.iter().map(|hole| &hole.seq_nums) {
             *seq_nums = seq_nums.start.min(corrupt.start)..seq_nums.end.max(corrupt.end);
         }
         self.repairs.widen(attempt.range_id, seq_nums.clone());
@@ -241,13 +251,7 @@ impl Dispatcher {
         self.repairs.end_attempt(step, attempt.range_id, AttemptResult::without_holes(state));
     }
 
-    fn on_copies_checked(
-        &mut self,
-        step: &mut Step<'_>,
-        attempt: &Attempt,
-        frames: &[(FrameHeader, Bytes)],
-        holes: &[Hole],
-    ) {
+    fn on_copies_checked(&mut self, step: &mut Step<'_>, attempt: &Attempt, holes: &[Hole]) {
         let state = if holes.iter().any(|hole| !hole.silent.is_empty()) {
             RepairState::Unanswered
         } else if !holes.is_empty() {
@@ -260,19 +264,19 @@ impl Dispatcher {
         if let Some(segment) = attempt.location.segment_in(step.log).filter(|_| state == RepairState::Pending) {
             self.replace_segment(step, segment);
         }
-        let markers = attempt.tier_holes.iter().flatten().filter_map(|hole| hole.marker);
-        let mut patches = markers.filter_map(|(chunk, marker)| Some((chunk, patch_for(marker, frames)?)));
-        let led_slot =
-            step.groups.slot(attempt.location.records.group).filter(|slot| step.groups[*slot].leader_state.is_some());
-        let patch = led_slot.zip(patches.next());
+        let group = attempt.location.records.group;
+        let is_leader = step.groups.slot(group).is_some_and(|slot| step.groups[slot].leader_state.is_some());
         let recoverable = attempt.tier_holes.as_ref().map(|tier_holes| first_recoverable(tier_holes, holes));
         let is_tier_settled =
-            planted!(recoverable == Some(None), FollowerGivesUpHole => recoverable.is_some() && patch.is_none());
+            recoverable == Some(None) || planted!(false, FollowerGivesUpHole => recoverable.is_some() && !is_leader);
         if let Some(seq_num) = recoverable.flatten() {
             ask_leader_to_repair(step, &attempt.location.records, seq_num);
-        }
-        if let Some((slot, (chunk, patch))) = patch {
-            self.tier.queue_patch(slot, chunk, patch);
+            let hole = attempt.tier_holes.iter().flatten().find(|hole| hole.seq_nums.contains(&seq_num));
+            let fault = hole.and_then(|hole| hole.fault).filter(|_| is_leader);
+            if let Some(ChunkFault::Corrupt(chunk) | ChunkFault::Omitted(chunk)) = fault {
+                self.report_corrupt_chunk(step, group, chunk);
+                self.repairs.chunks.hurry(|key| key == (group, chunk));
+            }
         }
         self.repairs.end_attempt(step, attempt.range_id, AttemptResult { state, holes, is_tier_settled });
     }
@@ -284,16 +288,6 @@ fn first_recoverable(tier_holes: &[Hole], holes: &[Hole]) -> Option<u64> {
     tier_holes.iter().find_map(|Hole { seq_nums, .. }| {
         Some(holes.iter().fold(seq_nums.start, skip)).filter(|seq_num| *seq_num < seq_nums.end)
     })
-}
-
-/// Returns the patch for a row that stands for missing records, if `frames` cover that row and have any of them.
-fn patch_for(marker: Row, frames: &[(FrameHeader, Bytes)]) -> Option<ChunkPatch> {
-    let start = frames.partition_point(|(frame, _)| frame.end_seq_num() <= marker.key.first_seq_num);
-    let end = frames.partition_point(|(frame, _)| frame.first_seq_num < marker.end_seq_num);
-    let frames = frames.get(start..end)?;
-    let is_covered = frames.last()?.0.end_seq_num() >= marker.end_seq_num;
-    let has_records = frames.iter().any(|(_, payload)| !payload.is_empty());
-    (is_covered && has_records).then(|| ChunkPatch { marker, frames: repair_frames(frames) })
 }
 
 /// A step that has done this much work starts no more reads for repairs.

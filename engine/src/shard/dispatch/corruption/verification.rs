@@ -48,6 +48,7 @@ impl Dispatcher {
                 // A merge or a trim may have removed the chunk since the job started.
                 let is_listed = slot.is_some_and(|slot| step.groups[slot].applied.tiered.chunks.contains(chunk));
                 step.cx.stats.tier_corrupt_reads_total += u64::from(is_listed);
+                self.report_corrupt_chunk(step, group, chunk);
                 Some(Vec::new())
             }
             Err(TierError::Unavailable(_)) => None,
@@ -62,7 +63,7 @@ impl Dispatcher {
             return;
         }
         self.tier.verifier.report_at_us = step.now.mono_us + REPORT_INTERVAL_US;
-        for (group, chunk) in std::iter::empty().take(planted!(REPORTS_MAX, ChunkReportNotSent => 0)) {
+        for (group, chunk) in self.repairs.chunks.reported().take(planted!(REPORTS_MAX, ChunkReportNotSent => 0)) {
             send_to_leader(step, group, PeerMessage::CorruptChunk(chunk));
         }
     }

@@ -51,7 +51,7 @@ impl Dispatcher {
         let message = match message {
             PeerMessage::Snapshot(message) => return self.on_snapshot_message(step, from, slot, message, &frames),
             PeerMessage::ReadersWaiting => return step.groups[slot].on_readers_waiting(step.now.mono_us),
-            PeerMessage::CorruptChunk(_) => return,
+            PeerMessage::CorruptChunk(chunk) => return self.report_corrupt_chunk(step, group, chunk),
             // These messages extend a log that this replica does not have yet.
             PeerMessage::Raft(Message { kind: MessageKind::AppendEntries | MessageKind::SnapshotNeeded, .. })
                 if self.replicator.is_awaiting_snapshot(step.groups, slot) =>

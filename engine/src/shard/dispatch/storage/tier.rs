@@ -3,7 +3,7 @@
 use model::ResolvedStreamConfig;
 use model::omitted_limits::OmittedLimits;
 use model::planted_bugs::planted;
-use tiering::TierError;
+use tiering::{TierError, applied_index_in};
 
 use crate::event::{Reply, ReplyTo, StreamSpec, Target};
 use crate::log::SegmentNo;
@@ -42,7 +42,7 @@ impl Dispatcher {
         }
         let orphans = self.tier.collect_garbage(step, &self.indexer);
         self.confirm_orphans(step, orphans);
-        self.tier.merge_chunks(step);
+        self.tier.merge_chunks(step, |key| self.repairs.chunks.contains(key));
         let checkpoint_interval_bytes = self.checkpointer.interval_bytes(&step.cx.config, step.log);
         self.tier.give_up_corrupt_if_full(step, |segment| self.repairs.may_give_up(segment));
         self.tier.evict_uploaded_segments(step, checkpoint_interval_bytes);
@@ -103,7 +103,12 @@ impl Dispatcher {
             TierDone::Probed(access) => return self.replicator.record_probe(access),
             TierDone::Read(id, result) => return self.on_tier_read(step, id, result),
             TierDone::Surveyed(id, result) => return self.on_tier_surveyed(step, id, result),
+            TierDone::Examined(group, chunk, result) => self.on_chunk_examined(step, (group, chunk), result),
             TierDone::StreamsListed(result) => {
+                // Only a misplaced object has no streams.
+                if result.as_ref().map_or_else(is_lost, |page| page.streams.is_empty()) {
+                    self.report_checked_chunk(step);
+                }
                 if let Some((slot, chunk)) = self.tier.on_chunk_index_page(step, &self.indexer, result)
                     && self.ensure_extent_space(step, CONTROL_BYTES_MAX)
                 {
@@ -111,7 +116,12 @@ impl Dispatcher {
                 }
             }
             TierDone::Verified(group, chunk, result) => self.on_chunk_verified(step, group, chunk, result),
-            TierDone::HeaderRead(result) => self.tier.on_chunk_header(step, result),
+            TierDone::HeaderRead(result) => {
+                if result.as_ref().map_or_else(is_lost, |header| applied_index_in(header).is_none()) {
+                    self.report_checked_chunk(step);
+                }
+                self.tier.on_chunk_header(step, result);
+            }
             TierDone::GcCandidatesListed(result) => {
                 let orphans = self.tier.on_bucket_listed(step, result);
                 self.confirm_orphans(step, orphans);
@@ -124,7 +134,10 @@ impl Dispatcher {
                 self.lineage.wake();
             }
             TierDone::Merged(result) => {
-                step.cx.stats.tier_corrupt_reads_total += u64::from(matches!(result, Err(TierError::Lost(_))));
+                if result.as_ref().is_err_and(is_lost) {
+                    step.cx.stats.tier_corrupt_reads_total += 1;
+                    self.report_merged_chunks(step);
+                }
                 let chunk = result.ok().filter(|_| {
                     self.tier.leads_merge(step.cx, step.groups) && self.ensure_extent_space(step, CONTROL_BYTES_MAX)
                 });
@@ -236,4 +249,8 @@ impl Dispatcher {
         }
         false
     }
+}
+
+const fn is_lost(error: &TierError) -> bool {
+    matches!(error, TierError::Lost(_))
 }

@@ -12,9 +12,9 @@ use tiering::inventory::InventoryStore;
 use tiering::{Chunk, ChunkId, Compression, TierError};
 
 use super::copy::{FrameCopy, copy_chunk};
-use super::holes::{Holes, seq_nums_of};
 use crate::log::tier_job::{AdoptedChange, AdoptionJob, SurvivingStream};
 use crate::shard::checkpoint::page::SnapshotPage;
+use crate::stream::holes::{Holes, seq_nums_of};
 use crate::stream::state::{Lifecycle, Stream};
 
 /// The state of one search.

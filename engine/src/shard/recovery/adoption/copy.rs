@@ -7,11 +7,11 @@ use model::stored::StoredRecords;
 use model::{GroupId, Position, StreamId};
 use tiering::{Chunk, ChunkBuilder, ChunkId, Compression, TierError};
 
-use super::holes::Holes;
 use crate::format::batch::BatchPayload;
 use crate::format::extent::verify_frames_from;
 use crate::format::frame::FrameHeader;
 use crate::read::chunk_writer::row_for_frame;
+use crate::stream::holes::Holes;
 
 /// The stream that gets a copy of a frame, and the sequence number at which that copy ends.
 #[derive(Debug, Clone, Copy)]

@@ -46,11 +46,13 @@ impl Indexer {
                 let row = hosts.tiered_row(&clip(&row, &span(start, &gap).seq_nums));
                 run.add_remote_row(step, row);
             }
-            (Coverage::Missing(next), Some((_, (_, gap)))) => {
+            (Coverage::Missing(next) | Coverage::Unreadable(_, next), Some((_, (_, gap)))) => {
                 next.into_iter().for_each(|next| run.gaps.split(start, gap, next));
                 run.phase = Phase::Tier(Some(start));
             }
-            (Coverage::Covered(..) | Coverage::Missing(_), None) => run.phase = Phase::Tier(Some(start)),
+            (Coverage::Covered(..) | Coverage::Missing(_) | Coverage::Unreadable(..), None) => {
+                run.phase = Phase::Tier(Some(start))
+            }
         }
         let rebuilder = &mut self.tables.rebuilder;
         rebuilder.run = Some(run);

@@ -1,4 +1,4 @@
-//! The sequence numbers that an adoption has yet to find in a chunk.
+//! The sequence numbers that an adoption or a repair has yet to find in a chunk.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -8,24 +8,24 @@ use table::Row;
 
 /// For each stream, disjoint ranges of sequence numbers in ascending order. None is empty.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Holes(BTreeMap<StreamId, Vec<Range<u64>>>);
+pub(crate) struct Holes(BTreeMap<StreamId, Vec<Range<u64>>>);
 
 impl Holes {
     /// Adds a range that follows all others of its stream.
-    pub(super) fn push(&mut self, stream: StreamId, seq_nums: Range<u64>) {
+    pub(crate) fn push(&mut self, stream: StreamId, seq_nums: Range<u64>) {
         if !seq_nums.is_empty() {
             self.0.entry(stream).or_default().push(seq_nums);
         }
     }
 
     /// Makes a range one hole. No hole of the stream may start before it.
-    pub(super) fn widen(&mut self, stream: StreamId, seq_nums: Range<u64>) {
+    pub(crate) fn widen(&mut self, stream: StreamId, seq_nums: Range<u64>) {
         self.fill(stream, &seq_nums);
         self.0.entry(stream).or_default().insert(0, seq_nums);
     }
 
     /// Removes a range from a stream's holes.
-    pub(super) fn fill(&mut self, stream: StreamId, seq_nums: &Range<u64>) {
+    pub(crate) fn fill(&mut self, stream: StreamId, seq_nums: &Range<u64>) {
         let Some(holes) = self.0.get_mut(&stream) else { return };
         let overlapping = overlapping(holes, seq_nums);
         if overlapping.is_empty() {
@@ -37,24 +37,24 @@ impl Holes {
     }
 
     /// Removes the sequence numbers that these rows cover.
-    pub(super) fn fill_rows(&mut self, rows: &[Row]) {
+    pub(crate) fn fill_rows(&mut self, rows: &[Row]) {
         rows.iter().for_each(|row| self.fill(row.key.stream, &seq_nums_of(row)));
     }
 
     /// Returns the parts of a stream's holes that lie within `seq_nums`.
-    pub(super) fn within(&self, stream: StreamId, seq_nums: Range<u64>) -> impl Iterator<Item = Range<u64>> {
+    pub(crate) fn within(&self, stream: StreamId, seq_nums: Range<u64>) -> impl Iterator<Item = Range<u64>> {
         let holes = self.0.get(&stream).map_or(&[][..], Vec::as_slice);
         let found = holes[overlapping(holes, &seq_nums)].iter();
         found.map(move |hole| hole.start.max(seq_nums.start)..hole.end.min(seq_nums.end))
     }
 
     /// Returns true if a row has sequence numbers in a hole.
-    pub(super) fn needs(&self, row: &Row) -> bool {
+    pub(crate) fn needs(&self, row: &Row) -> bool {
         self.within(row.key.stream, seq_nums_of(row)).next().is_some()
     }
 }
 
-pub(super) const fn seq_nums_of(row: &Row) -> Range<u64> {
+pub(crate) const fn seq_nums_of(row: &Row) -> Range<u64> {
     row.key.first_seq_num..row.end_seq_num
 }
 
