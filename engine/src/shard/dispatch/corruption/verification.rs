@@ -44,12 +44,12 @@ impl Dispatcher {
                 Some(planted!(spans.collect(), OmittedRecordsEvicted => Vec::new()))
             }
             Err(TierError::Lost(_)) => {
-                let slot = step.groups.slot(group);
-                // A merge or a trim may have removed the chunk since the job started.
-                let is_listed = slot.is_some_and(|slot| step.groups[slot].applied.tiered.chunks.contains(chunk));
-                step.cx.stats.tier_corrupt_reads_total += u64::from(is_listed);
                 self.report_corrupt_chunk(step, group, chunk);
-                Some(Vec::new())
+                // A merge or a trim may have removed the chunk since the job started.
+                let slot = step.groups.slot(group);
+                let is_listed = slot.is_some_and(|slot| step.groups[slot].applied.tiered.chunks.contains(chunk));
+                // Without room for its report, nothing would keep the chunk's segments, so the job counts as failed.
+                (!is_listed || self.repairs.chunks.contains((group, chunk))).then(Vec::new)
             }
             Err(TierError::Unavailable(_)) => None,
         };
