@@ -4,6 +4,7 @@ mod age;
 mod allowances;
 mod backup;
 mod catalog_deltas;
+mod chunk_repair;
 mod claim_notes;
 mod claims;
 mod compaction;

@@ -44,7 +44,7 @@ fn delete(rig: &mut Rig) {
 }
 
 /// Lets days pass, and runs the shard for a few minutes on each.
-fn pass_days(rig: &mut Rig, days: u64) {
+pub(super) fn pass_days(rig: &mut Rig, days: u64) {
     for _ in 0..days {
         for _ in 0..6 {
             rig.now.mono_us += (DAY_MS / 6 - 2000) * 1000;
