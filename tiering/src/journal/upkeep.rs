@@ -57,7 +57,8 @@ impl Journal {
         let bundles: Vec<_> = self.bundles.iter().copied().collect();
         let blobs: Vec<_> = self.contents.files.values().filter_map(StoredFile::blob).collect();
         async move {
-            let mut upkeep = Upkeep::default();
+            // An upload of the previous owner may have ended after this one has opened the journal.
+            let mut upkeep = Upkeep { bundles: location.list_bundles().await.unwrap_or_default(), ..Upkeep::default() };
             // The bucket reports its failures, and the next pass starts again.
             let _ = location.scrub_slots(slots, &bundles, &mut upkeep).await;
             for (blob, bytes) in blobs {
