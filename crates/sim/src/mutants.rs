@@ -156,9 +156,7 @@ impl MutantScenario {
             Self::Cluster(operated(Procedure::Backups))
         } else if mutation == Mutation::CleanerKeepsJoinedRecords {
             Self::Cluster(Scenario { has_tier: false, ..cluster })
-        } else if mutation == Mutation::FollowersSkipErasure {
-            Self::Cluster(Scenario { has_tier: true, ..cluster })
-        } else if INDEX_BUGS.contains(&mutation) {
+        } else if mutation == Mutation::FollowersSkipErasure || INDEX_BUGS.contains(&mutation) {
             Self::Cluster(Scenario { has_tier: true, ..cluster })
         } else if ERASURE_BUGS.contains(&mutation) {
             Self::Erasure

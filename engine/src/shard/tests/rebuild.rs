@@ -148,6 +148,20 @@ fn an_unreadable_sector_costs_no_other_record() {
 }
 
 #[test]
+fn a_rebuild_gives_up_no_record_while_the_device_fails_all_reads() {
+    let mut rig = rig_with_a_table(uncached());
+    let tables = std::mem::take(&mut rig.disk.tables);
+    rig.unreadable = Some((SegmentNo(1), 0..usize::MAX));
+    assert!(is_busy(&rig.read("s", ReadStart::SeqNum(0))));
+    rig.advance_time(60_000);
+    assert!(matches!(rig.read("s", ReadStart::SeqNum(0)), Reply::Failed(Failure::Corrupt(_))));
+    rig.disk.tables = tables;
+    rig.unreadable = None;
+    rig.advance_time(10_000);
+    assert_is_rebuilt(&mut rig);
+}
+
+#[test]
 fn a_record_without_a_row_and_a_copy_is_named_and_can_be_marked_as_lost() {
     let mut rig = rig_with_a_table(uncached());
     corrupt_first_block(&mut rig);

@@ -19,8 +19,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use model::Position;
 use model::planted_bugs::planted;
+use model::{Position, StreamId};
 use table::{BlockId, FileId, Key, Manifest, Row, TableId};
 
 use self::audit::{RowPass, RowProgress, StreamPass, cold_records};
@@ -47,8 +47,9 @@ pub(crate) struct Rebuilder {
     next_us: u64,
     /// The read, survey or salvage in flight. It outlives a rebuild that is abandoned.
     awaited: Option<Awaited>,
-    /// The rebuilds in a row that were abandoned, because a part of a segment was unreadable.
-    retries_count: u32,
+    /// The ends of the first gaps whose frames the latest search has missed, and the searches in a row that have.
+    missed: Vec<(StreamId, u64)>,
+    misses_count: u32,
     /// True if the rebuild cannot finish for now, so that reads should not wait for it.
     is_stalled: bool,
     /// The first gaps, for the operator.
@@ -80,6 +81,8 @@ struct Rebuild {
     /// The tables whose segments are kept and searched.
     tables: BTreeSet<TableId>,
     lost_blocks: BTreeSet<BlockId>,
+    /// True if the device has failed to read a block of a table.
+    has_device_errors: bool,
     gaps: Gaps,
     /// The rows for the records that are no longer in `gaps`.
     rows: Vec<Row>,
@@ -208,25 +211,10 @@ impl Indexer {
                 let after = *after;
                 self.prune_gaps(step, &mut run, after);
             }
-            Phase::Segments(search) => {
-                match search.advance(step, self.window_bytes(&step.cx.config), &mut run.gaps, &mut run.rows) {
-                    SearchProgress::Paused => {}
-                    SearchProgress::NeedBytes(start, len) => {
-                        let id = step.log.begin_read();
-                        let geometry = step.log.geometry();
-                        let offset = geometry.offset(start);
-                        step.effects.push(Effect::ReadLog { id, segment: geometry.segment(start), offset, len });
-                        self.await_read(id, Awaited::Bytes);
-                    }
-                    SearchProgress::Done => {
-                        let rebuilder = &mut self.tables.rebuilder;
-                        if search.has_failed() && !run.gaps.is_empty() && rebuilder.retries_count < RETRIES_MAX {
-                            rebuilder.retries_count += 1;
-                            rebuilder.next_us = step.now.mono_us + RETRY_US;
-                            return None;
-                        }
-                        run.phase = if step.cx.config.has_tier { Phase::Tier(None) } else { Phase::Replicas };
-                    }
+            Phase::Segments(_) => {
+                if !self.search_segments(step, &mut run) {
+                    self.tables.rebuilder.is_requested = true;
+                    return None;
                 }
             }
             Phase::Tier(after) => {
@@ -256,6 +244,7 @@ impl Indexer {
             }
         };
         if let (Phase::Rows(pass), Some(Awaited::Blocks(first))) = (&mut run.phase, awaited) {
+            run.has_device_errors |= bytes.is_none();
             pass.on_blocks_read(first, bytes.as_deref().unwrap_or_default(), &mut run.lost_blocks);
             if run.lost_blocks.contains(&first) && !run.tables.contains(&first.table) {
                 rebuilder.restart();
@@ -274,6 +263,7 @@ impl Indexer {
             phase: Phase::Streams(StreamPass::new(step.groups)),
             tables: self.tables.corrupt.clone(),
             lost_blocks: BTreeSet::new(),
+            has_device_errors: false,
             gaps: Gaps::default(),
             rows: Vec::new(),
             stand_ins: Vec::new(),
@@ -354,6 +344,41 @@ impl Indexer {
         run.phase = Phase::Segments(FrameSearch::new(segments.into_iter().collect()));
     }
 
+    /// Takes the next slice of the search for frames. Returns false if the rebuild must start again.
+    ///
+    /// A stand-in gives up the local frames for good, and a failed read may be transient. The search therefore leaves
+    /// records to the other copies only if several attempts have missed exactly those, and the device works otherwise.
+    fn search_segments(&mut self, step: &mut Step<'_>, run: &mut Rebuild) -> bool {
+        let window_bytes = self.window_bytes(&step.cx.config);
+        let rebuilder = &mut self.tables.rebuilder;
+        let Phase::Segments(search) = &mut run.phase else { return true };
+        if search.is_device_failing() && (run.has_device_errors || !step.cx.config.membership.has_peers) {
+            rebuilder.stall(step.now.mono_us);
+            return false;
+        }
+        match search.advance(step, window_bytes, &mut run.gaps, &mut run.rows) {
+            SearchProgress::Paused => {}
+            SearchProgress::NeedBytes(start, len) => {
+                let id = step.log.begin_read();
+                let geometry = step.log.geometry();
+                let offset = geometry.offset(start);
+                step.effects.push(Effect::ReadLog { id, segment: geometry.segment(start), offset, len });
+                self.await_read(id, Awaited::Bytes);
+            }
+            SearchProgress::Done => {
+                let missed: Vec<_> = run.gaps.spans().take(NAMED_MAX).map(|it| (it.stream, it.seq_nums.end)).collect();
+                rebuilder.misses_count = if missed == rebuilder.missed { rebuilder.misses_count + 1 } else { 1 };
+                rebuilder.missed = missed;
+                if search.has_failed() && !run.gaps.is_empty() && rebuilder.misses_count < MISSES_MAX {
+                    rebuilder.next_us = step.now.mono_us + RETRY_US;
+                    return false;
+                }
+                run.phase = if step.cx.config.has_tier { Phase::Tier(None) } else { Phase::Replicas };
+            }
+        }
+        true
+    }
+
     /// Gives some rows to the tables of their segments. Starts the merges after the last one.
     fn assign_rows(&mut self, step: &mut Step<'_>, run: &mut Rebuild) {
         let Phase::Assigning(replacements) = &mut run.phase else { return };
@@ -380,7 +405,7 @@ impl Indexer {
         self.tables.request_scan();
         let rebuilder = &mut self.tables.rebuilder;
         rebuilder.set_named(Vec::new());
-        rebuilder.retries_count = 0;
+        rebuilder.misses_count = 0;
         rebuilder.is_stalled = false;
         // An audit lists the stand-ins. It also finds those that a crash has kept from being listed.
         rebuilder.is_requested |= run.has_new_stand_ins;
@@ -400,9 +425,9 @@ const SLICE_ITEMS: u32 = 1024;
 const SLICE_PAUSE_US: u64 = 500;
 /// The pause between two rebuilds, and after a read that has failed for the moment.
 const RETRY_US: u64 = 1_000_000;
-/// The pause while the tier is unreachable or a table cannot be written.
+/// The pause while the device fails, the tier is unreachable or a table cannot be written.
 const STALLED_PAUSE_US: u64 = 5_000_000;
-/// The number of times that a rebuild starts again before it gives up the frames in an unreadable part of a segment.
-const RETRIES_MAX: u32 = 3;
+/// The number of searches that must miss the frames in an unreadable part of a segment.
+const MISSES_MAX: u32 = 4;
 /// The number of gaps that the status names, and of stand-ins that one audit lists.
 const NAMED_MAX: usize = 256;

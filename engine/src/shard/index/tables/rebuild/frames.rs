@@ -32,6 +32,8 @@ pub(super) struct FrameSearch {
     blind_at: Lsn,
     /// True if a part of a segment was unreadable.
     has_failed: bool,
+    /// The number of reads in a row that the device has failed.
+    errors_count: u32,
     current: Option<SegmentSearch>,
 }
 
@@ -72,12 +74,17 @@ pub(super) enum SearchProgress {
 impl FrameSearch {
     /// Starts a search. Those of `segments` that have no rows on this disk are blind spots.
     pub(super) const fn new(segments: Vec<SegmentNo>) -> Self {
-        Self { segments, blind_at: Lsn(0), has_failed: false, current: None }
+        Self { segments, blind_at: Lsn(0), has_failed: false, errors_count: 0, current: None }
     }
 
     /// Returns true if a part of a segment was unreadable, which may be transient.
     pub(super) const fn has_failed(&self) -> bool {
         self.has_failed
+    }
+
+    /// Returns true if the device has failed far more reads in a row than a few bad sectors explain.
+    pub(super) const fn is_device_failing(&self) -> bool {
+        self.errors_count >= PIECE_BYTES / SINGLE_BLOCK_BYTES
     }
 
     /// Moves some records from `gaps` to `rows`. A row spans at most `window_bytes` of the log.
@@ -130,6 +137,7 @@ impl FrameSearch {
     /// Takes the requested bytes, which are absent if the device has failed. Returns the number of frames in them.
     pub(super) fn on_read(&mut self, geometry: Geometry, bytes: Option<&[u8]>, gaps: &Gaps) -> u64 {
         let Some(current) = &mut self.current else { return 0 };
+        self.errors_count = if bytes.is_some() { 0 } else { self.errors_count + 1 };
         let mut blind_at = None;
         let frames_count = match (current.blocks.take(), bytes) {
             (None, Some(piece)) => current.walk_piece(geometry, piece, gaps, &mut blind_at),
