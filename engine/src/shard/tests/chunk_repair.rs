@@ -22,7 +22,10 @@ const NEIGHBOUR_BODY: &[u8] = &[b'#'; 300];
 /// A change to the object of a chunk. An empty object is removed.
 type Damage = fn(&mut Vec<u8>, &Chunk);
 
-const PAYLOAD: Damage = |object, _| flip(object, position(object, BODY));
+const PAYLOAD: Damage = |object, _| {
+    let at = position(object, BODY);
+    flip(object, at);
+};
 const ZSTD_HEADER: Damage = |object, _| flip(object, HEADER_BYTES);
 const MISSING: Damage = |object, _| object.clear();
 const TRUNCATED: Damage = |object, _| object.truncate(position(object, BODY));
@@ -64,7 +67,7 @@ fn append_op_without_expiry(stream: &str, body: &[u8]) -> Op {
 
 /// Returns a server with one chunk, which has [`BODIES`] in `s` and a record of a neighbour. Its disk has them too.
 fn uploaded(compression: Compression) -> Rig {
-    let erasure_deadline = ErasureDeadline::from_days(3);
+    let erasure_deadline = Some(ErasureDeadline::from_days(3));
     let config = ShardConfig { verifies_tier: false, erasure_deadline, ..tiered() };
     let mut rig = Rig::recover_with(config, Rig::new().disk).expect("intact").0;
     rig.packing.compression = compression;
