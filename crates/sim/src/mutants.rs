@@ -156,7 +156,10 @@ impl MutantScenario {
             Self::Cluster(operated(Procedure::Backups))
         } else if mutation == Mutation::CleanerKeepsJoinedRecords {
             Self::Cluster(Scenario { has_tier: false, ..cluster })
-        } else if mutation == Mutation::FollowersSkipErasure || INDEX_BUGS.contains(&mutation) {
+        } else if mutation == Mutation::FollowersSkipErasure
+            || INDEX_BUGS.contains(&mutation)
+            || CHUNK_BUGS.contains(&mutation)
+        {
             Self::Cluster(Scenario { has_tier: true, ..cluster })
         } else if ERASURE_BUGS.contains(&mutation) {
             Self::Erasure
@@ -340,6 +343,15 @@ const INDEX_BUGS: [Mutation; 4] = [
     Mutation::RebuildOmitsRows,
     Mutation::CorruptTableKept,
     Mutation::CorruptTableFreesSegments,
+];
+/// The bugs that need a corrupt or missing chunk.
+const CHUNK_BUGS: [Mutation; 6] = [
+    Mutation::MergeReportsNoChunk,
+    Mutation::ReportedChunkEvicted,
+    Mutation::FollowerReleasesChunk,
+    Mutation::CorruptChunkDropped,
+    Mutation::CorruptChunkNotErased,
+    Mutation::TruncatedChunkTakenAsWhole,
 ];
 /// The bugs that leave deleted bytes beyond the erasure deadline.
 const ERASURE_BUGS: [Mutation; 6] = [

@@ -10,6 +10,7 @@ mod claims;
 mod compaction;
 mod consumers;
 mod corruption;
+mod damaged_files;
 mod deletion;
 mod disk_pressure;
 mod disk_reads;
