@@ -315,8 +315,10 @@ impl Journal {
             return location.home.monitor().skipped_deletion(&reason);
         }
         let mut objects: Vec<_> = replaced.into_iter().flat_map(|blob| location.blob_objects(blob)).collect();
-        // A bundle of a later epoch belongs to a successor.
-        while let Some(oldest) = bundles.first().filter(|it| it.first < *next && !contents.references_slot(it.last())) {
+        // A bundle of a later epoch belongs to a successor. One that ends its epoch outlives its last slot, because the
+        // next owner has committed that object again.
+        let is_unneeded = |it: &&Bundle| it.first < *next && !it.slots().any(|slot| contents.references_slot(slot));
+        while let Some(oldest) = bundles.first().filter(is_unneeded) {
             objects.push(location.bundle_name(*oldest));
             bundles.pop_first();
         }
