@@ -99,6 +99,7 @@ pub use crate::driver::datadir::manage::{
     DriveListing, DropShards, ListedState, OnMove, RecordedGroups, add_drives, added_drive_capacities, list_drives,
     rebalance_drives, recorded_groups, remove_drive,
 };
+pub use crate::driver::datadir::mirrored::{MirroredFile, keeps_second_copies};
 pub use crate::driver::datadir::restore::{
     RestoreClassError, RestoreTarget, clear_interrupted_restore, preview_restore, restore_class, restore_directory,
 };

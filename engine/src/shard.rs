@@ -61,7 +61,7 @@ use crate::shard::checkpoint::Checkpointer;
 pub use crate::shard::checkpoint::delta::apply::CATALOG_FORMAT;
 #[cfg(test)]
 pub(crate) use crate::shard::config::{CONTROL_BYTES_MAX, SWITCH_BYTES_MAX};
-pub use crate::shard::config::{EXTENT_BYTES_MIN, GROUPS_MAX, RecoveryError, SEGMENT_BYTES_MIN, ShardConfig};
+pub use crate::shard::config::{EXTENT_BYTES_MIN, GROUPS_MAX, RecoveryError, Remedy, SEGMENT_BYTES_MIN, ShardConfig};
 use crate::shard::context::Context;
 pub use crate::shard::erasure::ErasureDeadline;
 use crate::shard::erasure::ErasureState;

@@ -14,6 +14,7 @@ use cli::exit::{EXIT_ADDRESS, EXIT_CORRUPT, EXIT_IN_USE, EXIT_SETTINGS, EXIT_SYS
 use cli::{missing_volume, sizing};
 use cluster::{Cluster, ClusterMode};
 use engine::driver::{DriverKind, Node, NodeConfig, StartError, directory_level, set_log_aside};
+use engine::shard::Remedy;
 use model::config::MeteredClass;
 use node::auth::network::NetworkGuard;
 use node::auth::{Authenticator, ExternalIdentities};
@@ -329,7 +330,7 @@ fn stop_workers(
     Arc::into_inner(node)
 }
 
-/// Starts the node. A cluster member skips a corrupt part of a log, and sets aside a log whose index is corrupt,
+/// Starts the node. A cluster member skips a corrupt part of a log, and sets aside a log that is unusable,
 /// because the other replicas have that data.
 fn start_node(mut config: NodeConfig, cluster: Option<&Cluster>) -> Result<Node, StartError> {
     let io_error = |operation: &str, config: &NodeConfig, source| StartError::Io {
@@ -341,25 +342,26 @@ fn start_node(mut config: NodeConfig, cluster: Option<&Cluster>) -> Result<Node,
     loop {
         let started = Node::start(config.clone());
         let (Err(StartError::Recovery { shard, error }), Some(cluster)) = (&started, cluster) else { return started };
-        if !error.is_index_corrupt && (!error.is_skippable || is_in_new_epoch) {
-            return started;
-        }
-        if !is_in_new_epoch {
-            let accepted = cluster.accept_log_corruption(&mut config);
-            is_in_new_epoch = accepted.map_err(|source| io_error("record the new epoch in", &config, source))?;
-        }
-        if !is_in_new_epoch {
-            return started;
-        }
-        if error.is_index_corrupt {
-            let path = set_log_aside(&config.dir, *shard);
-            let path = path.map_err(|source| io_error("set aside a log with a corrupt index in", &config, source))?;
-            let problem = error.text.split_once(". Nothing was changed").map_or(&*error.text, |(problem, _)| problem);
-            tracing::error!(
-                problem,
-                path = %path.display(),
-                "set aside a log with a corrupt index; it is deleted when its replicas have been replaced"
-            );
+        match error.remedy(is_in_new_epoch) {
+            None => return started,
+            Some(Remedy::NewEpoch) => {
+                let accepted = cluster.accept_log_corruption(&mut config);
+                is_in_new_epoch = accepted.map_err(|source| io_error("record the new epoch in", &config, source))?;
+                if !is_in_new_epoch {
+                    return started;
+                }
+            }
+            Some(Remedy::SetLogAside) => {
+                let path = set_log_aside(&config.dir, *shard);
+                let path = path.map_err(|source| io_error("set aside a corrupt log in", &config, source))?;
+                let problem =
+                    error.text.split_once(". Nothing was changed").map_or(&*error.text, |(problem, _)| problem);
+                tracing::error!(
+                    problem,
+                    path = %path.display(),
+                    "set aside a corrupt log; it is deleted when its replicas have been replaced"
+                );
+            }
         }
     }
 }

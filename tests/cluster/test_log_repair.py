@@ -253,21 +253,25 @@ def test_records_without_a_copy_are_given_up_as_the_guide_describes(cluster, tmp
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("pattern", ["*.tbl", "tables"])
-def test_a_node_with_a_corrupt_index_keeps_its_log_until_it_has_caught_up(cluster, pattern):
+@pytest.mark.parametrize("pattern", ["checkpoint*", "tables"])
+def test_a_node_with_an_unusable_log_keeps_it_until_it_has_caught_up(cluster, pattern):
     first, second, corrupted = cluster.nodes
     basin = RetryingBasin.create(first.target)
     stream = basin.create_stream(name="s")
     bodies = [f"{number:06}" * 150_000 for number in range(24)]
     assert all(stream.append(body).status == 200 for body in bodies)
-    path = wait_until(lambda: next(corrupted.data.glob(f"log/00/{pattern}"), None), "the index has a table", 60)
-    for node in cluster.nodes:
-        node.kill()
-    flip_bits(path, [path.stat().st_size - 20] if pattern == "tables" else range(0, path.stat().st_size, 64))
+    log = corrupted.data / "log" / "00"
+    wait_until((log / "tables").exists, "the index has a table", 60)
+    # An orderly stop writes a checkpoint.
+    assert corrupted.terminate() == 0 and (log / "checkpoint").exists()
+    first.kill()
+    second.kill()
+    for path in log.glob(pattern):
+        flip_bits(path, [path.stat().st_size - 20])
     before = {path.name: path.read_bytes() for path in segments(corrupted)}
 
     corrupted.spawn()
-    wait_until(lambda: "set aside a log with a corrupt index" in corrupted.log(), "the node starts", 60)
+    wait_until(lambda: "set aside a corrupt log" in corrupted.log(), "the node starts", 60)
     first.spawn()
     wait_until(lambda: cluster.status().get("placement", {}).get("without_quorum"), "the node does not vote", 60)
     aside = corrupted.data / "log" / "00.corrupt"
@@ -277,6 +281,27 @@ def test_a_node_with_a_corrupt_index_keeps_its_log_until_it_has_caught_up(cluste
     wait_until(lambda: not aside.exists(), "the corrupt log is deleted", 60)
     cluster.move_leader(f"{basin.name}/s", corrupted)
     assert [stream.read(seq_num=at, count=1).json()["records"][0]["body"] for at in range(24)] == bodies
+
+
+@pytest.mark.full
+def test_a_node_restores_its_identity_and_a_truncated_log_without_an_operator(cluster):
+    first, _, damaged = cluster.nodes
+    basin = RetryingBasin.create(first.target)
+    stream = basin.create_stream(name="s")
+    assert stream.append("acknowledged").status == 200
+    wait_for_replicas(cluster)
+    damaged.kill()
+    key = (damaged.data / "node.pem").read_text()
+    (damaged.data / "node.pem").unlink()
+    (damaged.data / "cluster.toml").unlink()
+    flip_bits(damaged.data / "millrace.toml", [100])
+    os.truncate(segments(damaged)[0], 0)
+    damaged.spawn()
+    wait_until(lambda: "log is partly corrupt" in damaged.log() or "set aside" in damaged.log(), "the node starts", 60)
+    cluster.wait_until_healthy()
+    cluster.move_leader(f"{basin.name}/s", damaged)
+    assert [record["body"] for record in stream.read(seq_num=0).json()["records"]] == ["acknowledged"]
+    assert (damaged.data / "node.pem").read_text() == key
 
 
 @pytest.mark.full

@@ -1,6 +1,7 @@
 """Missing files in a data directory prevent startup with a clear error, and are never treated as an empty log.
 
-Also checks that only one server can use a directory, even if its lock file is deleted.
+Files that can be repaired do not prevent it. Also checks that only one server can use a directory, even if its lock
+file is deleted.
 """
 
 import os
@@ -29,18 +30,26 @@ def remove_segments(data):
 
 
 def truncate_segment(data):
-    os.truncate(segments(data)[0], 1 << 20)
+    os.truncate(segments(data)[0], 8192)
+
+
+def flip_a_bit(path, at):
+    with open(path, "r+b") as file:
+        os.pwrite(file.fileno(), bytes([os.pread(file.fileno(), 1, at)[0] ^ 0x80]), at)
 
 
 def flip_a_byte_of_the_superblock(data):
-    path = data / "millrace.toml"
-    text = bytearray(path.read_bytes())
-    text[70] ^= 0x80
-    path.write_bytes(text)
+    for path in data.glob("millrace.toml*"):
+        flip_a_bit(path, 70)
+
+
+def remove_superblock(data):
+    for path in data.glob("millrace.toml*"):
+        path.unlink()
 
 
 def remove_superblock_and_log(data):
-    (data / "millrace.toml").unlink()
+    remove_superblock(data)
     shutil.rmtree(data / "log")
 
 
@@ -65,9 +74,9 @@ def server_with_data(serve):
         (lambda data: shutil.rmtree(data / "log" / "01"), "directory log/01 is missing"),
         (lambda data: [path.unlink() for path in (data / "log" / "00").iterdir()], "log/00 has no segment"),
         (remove_segments, "log/01 has no segment"),
-        (truncate_segment, "has 1048576 bytes, but should have 16777216"),
+        (truncate_segment, "0000000000000001.seg"),
         (flip_a_byte_of_the_superblock, "millrace.toml is corrupt"),
-        (lambda data: (data / "millrace.toml").unlink(), "millrace.toml is missing"),
+        (remove_superblock, "millrace.toml is missing"),
         (remove_superblock_and_log, "millrace.toml is missing"),
     ],
     ids=[
@@ -102,6 +111,24 @@ def test_missing_or_corrupt_files_prevent_startup(serve, corrupt, message):
     server.start()
     stream = raw_http.Basin(server.target, basin.name).stream("s3")
     assert [record["body"] for record in stream.read(seq_num=0).json()["records"]] == ["kept"]
+
+
+def test_damage_that_loses_nothing_is_repaired_at_the_start(serve):
+    server, basin = server_with_data(serve)
+    millrace_process.wait_until(lambda: len(segments(server.data)) >= 4, "each shard has an unused segment")
+    assert server.terminate() == 0
+    used, unused = sorted(server.data.glob("log/00/*.seg"))[:2]
+    flip_a_bit(used, 9)
+    os.truncate(unused, 0)
+    superblock = server.data / "millrace.toml"
+    text = superblock.read_text()
+    superblock.unlink()
+    server.start()
+    assert superblock.read_text() == text and unused.stat().st_size == 16 << 20
+    assert not list(server.data.glob("log/*/end")), "the record of the stop would be outdated after a crash"
+    for number in range(8):
+        stream = raw_http.Basin(server.target, basin.name).stream(f"s{number}")
+        assert [record["body"] for record in stream.read(seq_num=0).json()["records"]] == ["kept"]
 
 
 def test_directory_of_an_older_version_is_accepted_and_gets_marker_files(serve):

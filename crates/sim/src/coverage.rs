@@ -53,6 +53,7 @@ named! {
         CorruptMissingCheckpoint, "corrupt-missing-checkpoint";
         ShardCountChanged, "other-shards-count";
         TierFails, "tier-fails";
+        CorruptSegmentFile, "corrupt-segment-file";
     }
 }
 
@@ -165,6 +166,7 @@ impl Fault {
             | Self::CorruptMisdirectedWrite
             | Self::CorruptLostFlush
             | Self::CorruptMissingSegment
+            | Self::CorruptSegmentFile
             | Self::CorruptCheckpoint
             | Self::CorruptMissingCheckpoint
             | Self::ShardCountChanged => 0,
@@ -205,6 +207,7 @@ impl Fault {
             | Self::CorruptMisdirectedWrite
             | Self::CorruptLostFlush
             | Self::CorruptMissingSegment
+            | Self::CorruptSegmentFile
             | Self::CorruptCheckpoint
             | Self::CorruptMissingCheckpoint
             | Self::ShardCountChanged => true,

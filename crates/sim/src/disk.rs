@@ -91,6 +91,8 @@ pub(crate) struct Disk {
     /// Both copies of the checkpoint.
     checkpoints: [Option<Vec<u8>>; 2],
     partial_checkpoint: Option<Vec<u8>>,
+    /// See [`LogImage::end_at_stop`].
+    pub(crate) end_at_stop: Option<Lsn>,
     /// The table list. `tables` holds every table that has a file.
     list: Option<Vec<u8>>,
     tables: BTreeMap<TableId, Vec<u8>>,
@@ -551,8 +553,22 @@ impl Disk {
 
     /// Returns the bytes of a segment, for injecting corruption.
     pub(crate) fn bytes_mut(&mut self, segment: SegmentNo) -> Option<&mut [u8]> {
-        let file = self.names.get(&segment)?;
-        self.files.get_mut(file).map(Vec::as_mut_slice)
+        self.file_mut(segment).map(Vec::as_mut_slice)
+    }
+
+    /// Returns the file of a segment, for truncating it.
+    pub(crate) fn file_mut(&mut self, segment: SegmentNo) -> Option<&mut Vec<u8>> {
+        self.files.get_mut(self.names.get(&segment)?)
+    }
+
+    /// Gives the segments that recovery has found damaged their headers and sizes again.
+    pub(crate) fn repair_segments(&mut self, damaged: &[(SegmentNo, Bytes)]) {
+        let segment_bytes = self.segment_bytes;
+        for (segment, header) in damaged {
+            let file = self.file_mut(*segment).expect("a damaged segment has a file");
+            file.resize(segment_bytes, 0);
+            file[..header.len()].copy_from_slice(header);
+        }
     }
 
     /// Returns both copies of the active checkpoint, for injecting corruption.
@@ -591,6 +607,10 @@ impl LogImage for Disk {
 
     fn checkpoint(&self, copy: CheckpointCopy) -> Option<&[u8]> {
         self.checkpoints[copy as usize].as_deref()
+    }
+
+    fn end_at_stop(&self) -> Option<Lsn> {
+        self.end_at_stop
     }
 
     fn tables(&self) -> Option<&[u8]> {

@@ -31,6 +31,7 @@ mod leases;
 mod liveness;
 mod overwrite;
 #[cfg(feature = "mutations")]
+mod segment_damage;
 mod tampering;
 mod tokens;
 

@@ -12,6 +12,7 @@ pub(crate) mod lock;
 pub(crate) mod log_space;
 mod logs;
 pub(crate) mod manage;
+pub(crate) mod mirrored;
 mod placement;
 pub(crate) mod restore;
 pub(crate) mod restore_backup;

@@ -197,6 +197,10 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
 
     /// Starts the state machine. Call this once, before the first burst.
     pub(super) fn start(&mut self) {
+        // An earlier version would leave the record in place, and then write beyond it.
+        if self.context.shared.cluster.stored_level().active.enables(model::Feature::SecondCopies) {
+            self.housekeeper.record_end_at_stop();
+        }
         let now = self.context.shared.clock.now();
         self.machine.start(now, &mut self.effects);
         self.execute_effects();

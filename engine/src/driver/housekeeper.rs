@@ -18,7 +18,7 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::fd::AsFd;
 use std::os::unix::fs::FileExt;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
@@ -34,7 +34,7 @@ use super::index_builder::IndexBuilder;
 use super::io::request::Completion;
 use super::io::segment_files::{
     LogDir, OpenMode, SegmentFile, create_private_file, is_out_of_space, is_resource_exhausted, open_log_file,
-    remove_if_exists,
+    remove_if_exists, restore_size,
 };
 use super::io::stall::WatchedOperation;
 use super::mailbox::Inbox;
@@ -72,6 +72,7 @@ pub(super) enum HousekeeperJob {
 pub(super) struct Housekeeper {
     jobs: Option<Sender<HousekeeperJob>>,
     written_end: Arc<AtomicU64>,
+    records_end: Arc<AtomicBool>,
     inbox: Arc<Inbox>,
     thread: Option<JoinHandle<()>>,
     tables: IndexBuilder,
@@ -82,9 +83,11 @@ pub(super) struct Housekeeper {
 impl Housekeeper {
     /// Starts the thread, which sends its results to `inbox`.
     pub(super) fn start(log: LogDir, segment_bytes: u64, direct: bool, inbox: Arc<Inbox>) -> io::Result<Self> {
+        log.forget_end()?;
         let tables = IndexBuilder::start(log.clone(), direct, Arc::clone(&inbox))?;
         let (jobs, job_queue) = bounded(JOBS_MAX);
         let written_end = Arc::new(AtomicU64::new(0));
+        let records_end = Arc::new(AtomicBool::new(false));
         let state = HousekeeperState {
             dir_file: File::open(log.path())?,
             log,
@@ -92,6 +95,7 @@ impl Housekeeper {
             direct,
             inbox: Arc::clone(&inbox),
             written_end: Arc::clone(&written_end),
+            records_end: Arc::clone(&records_end),
             job_queue,
             checkpoint: None,
             erasure: None,
@@ -101,7 +105,13 @@ impl Housekeeper {
             let _guard = ExitOnPanic;
             run_jobs(state);
         })?;
-        Ok(Self { jobs: Some(jobs), written_end, inbox, thread: Some(thread), tables, scrub_state: Arc::default() })
+        let scrub_state = Arc::default();
+        Ok(Self { jobs: Some(jobs), written_end, records_end, inbox, thread: Some(thread), tables, scrub_state })
+    }
+
+    /// Makes the thread record the end of the written log when it stops. See [`crate::log::recovery::segment_damage`].
+    pub(super) fn record_end_at_stop(&self) {
+        self.records_end.store(true, Ordering::Relaxed);
     }
 
     /// Reports the end of the written log, from which the housekeeper infers how soon the next segment is needed.
@@ -161,6 +171,8 @@ struct HousekeeperState {
     inbox: Arc<Inbox>,
     /// End of the newest extent submitted since startup, or 0 if there is none.
     written_end: Arc<AtomicU64>,
+    /// See [`Housekeeper::record_end_at_stop`].
+    records_end: Arc<AtomicBool>,
     job_queue: Receiver<HousekeeperJob>,
     /// The checkpoint that is being written.
     checkpoint: Option<CheckpointFiles>,
@@ -195,7 +207,7 @@ fn run_jobs(mut state: HousekeeperState) {
             Ok(HousekeeperJob::Checkpoint(part)) => state.handle_checkpoint_part(part),
             Ok(HousekeeperJob::SaveScrubState(latest)) => state.save_scrub_state(&latest),
             Err(RecvTimeoutError::Timeout) => state.continue_erasure(),
-            Err(RecvTimeoutError::Disconnected) => return,
+            Err(RecvTimeoutError::Disconnected) => return state.record_end(),
         }
         drop(state.operation.take());
     }
@@ -281,6 +293,14 @@ impl HousekeeperState {
         let _ = state.map(|state| self.log.replace_scrub_state(&state));
     }
 
+    /// A failure is harmless: the next start then judges the end of the log as it does after a crash.
+    fn record_end(&self) {
+        let end = self.written_end.load(Ordering::Relaxed);
+        if end > 0 && self.records_end.load(Ordering::Relaxed) {
+            let _ = self.log.record_end(Lsn(end));
+        }
+    }
+
     fn handle_checkpoint_part(&mut self, part: CheckpointPart) {
         let event = match self.write_checkpoint(part) {
             Ok(()) => Event::CheckpointWritten,
@@ -364,6 +384,7 @@ impl HousekeeperState {
         // The rename must be durable before the new header is, or a crash could leave the new header under the old
         // name.
         self.dir_file.sync_all()?;
+        restore_size(&file, self.segment_bytes)?;
         Ok(file)
     }
 

@@ -42,6 +42,7 @@ impl Fixture {
 
 fn state(fixture: &Fixture) -> HousekeeperState {
     HousekeeperState {
+        records_end: Arc::default(),
         log: fixture.log.clone(),
         dir_file: File::open(fixture.log.path()).unwrap(),
         segment_bytes: 100,
@@ -83,6 +84,14 @@ fn a_recycled_segment_keeps_its_bytes_under_the_new_header() {
     assert!(matches!(event, Event::SegmentReady { segment: SegmentNo(9) }), "{event:?}");
     assert!(!fixture.log.segment(SegmentNo(1)).exists());
     assert_eq!(fs::read(fixture.log.segment(SegmentNo(9))).unwrap()[..4096], [8; 4096]);
+}
+
+#[test]
+fn a_truncated_segment_has_its_size_again_when_it_is_recycled() {
+    let fixture = fixture(1 << 20);
+    fs::write(fixture.log.segment(SegmentNo(1)), [7; 100]).unwrap();
+    fixture.outcome(prepare(9, Some(1), 8));
+    assert_eq!(fs::metadata(fixture.log.segment(SegmentNo(9))).unwrap().len(), 1 << 20);
 }
 
 #[test]

@@ -616,7 +616,7 @@ fn recover_log<M: StateMachine>(
     recover: Recover<M>,
 ) -> Result<(ShardSetup, M, RecoverySummary), StartError> {
     let _guard = ExitOnPanic;
-    let image = DiskImage::open(&setup.log, setup.config.segment_bytes)?;
+    let image = DiskImage::open(&setup.log)?;
     let shard = setup.context.shard;
     let recovered = recover(setup.config.clone(), &image).map_err(|error| match error.is_tier_missing {
         true => StartError::Settings(error.text),
@@ -628,6 +628,15 @@ fn recover_log<M: StateMachine>(
     let (mut machine, report) = recovered?;
     machine.restore_scrub_state(&fs::read(setup.log.scrub_state()).unwrap_or_default());
     make_durable(&setup.log, &report.replayed)?;
+    for (segment, header) in &report.damaged_segments {
+        let path = setup.log.segment(*segment);
+        let repaired = setup.log.repair_segment(*segment, header, setup.config.segment_bytes);
+        repaired.map_err(StartError::io("restore the header and the size of", &path))?;
+        tracing::warn!(shard = shard.0, file = %path.display(), "restored the header and the size of a segment");
+    }
+    if let Some(detail) = &report.checkpoint_corruption {
+        tracing::warn!(shard = shard.0, detail, "found a corrupt copy of the checkpoint");
+    }
     if let Some(used) = report.checkpoint_repair_source {
         let path = setup.log.checkpoint(used.other());
         setup.log.repair_checkpoint(used).map_err(StartError::io("repair the checkpoint copy", &path))?;

@@ -43,7 +43,7 @@ impl TestMachine {
     pub(super) fn recover(config: ShardConfig, image: &dyn LogImage) -> Result<(Self, RecoverySummary), RecoveryError> {
         if image.checkpoint(CheckpointCopy::First) == Some(b"corrupt") {
             let text = format!("shard {}: the checkpoint is corrupt", config.shard.0);
-            return Err(RecoveryError { text, is_skippable: false, is_tier_missing: false, is_index_corrupt: false });
+            return Err(RecoveryError { text, is_skippable: false, is_tier_missing: false, is_log_unusable: false });
         }
         let machine = Self {
             config,

@@ -148,6 +148,8 @@ impl TierRequest {
                     Ok(()) => return Ok(Some(Bytes::from(bytes))),
                     // A device error may be transient, so retry.
                     Err(error) if error.raw_os_error() == Some(Errno::IO.raw_os_error()) => sleep(READ_PAUSE),
+                    // The file has been truncated, so its records are repaired like unreadable ones.
+                    Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => break,
                     Err(error) => return Err(self.read_error(&error)),
                 }
             }

@@ -60,6 +60,12 @@ impl SegmentHeader {
             shard: ShardId(reader.u16().ok()?),
         })
     }
+
+    /// Returns true if `block` has either the magic number or all other fields of this header.
+    #[must_use]
+    pub fn resembles(&self, block: &[u8]) -> bool {
+        block.starts_with(MAGIC) || block.get(8..64) == Some(&self.encode()[8..64])
+    }
 }
 
 const MAGIC: &[u8; 8] = b"MRSEGMT1";

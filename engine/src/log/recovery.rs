@@ -5,6 +5,8 @@
 //! FAST '18). An invalid extent at position x is therefore *torn*, and truncated, only if there is no evidence that x
 //! was ever durable. It is *corrupt* if a later extent or the checkpoint records `durable_lsn > x`.
 
+pub mod segment_damage;
+
 use std::fmt;
 use std::ops::Range;
 
@@ -14,7 +16,6 @@ use table::TableInfo;
 
 use crate::format::extent::{EXTENT_HEADER_BYTES, ExtentHeader, VerifiedFrame, verify_frames};
 use crate::format::frame::{FrameHeader, FrameKind};
-use crate::format::segment::SegmentHeader;
 use crate::log::writer::LogEnd;
 use crate::log::{BLOCK_BYTES, Geometry, Lsn, SegmentNo};
 
@@ -45,8 +46,12 @@ pub trait LogImage {
     fn tables(&self) -> Option<&[u8]> {
         None
     }
-    /// Returns the bytes that follow the data blocks of a listed table. The result is empty if the file is missing or
-    /// too short.
+    /// Returns the end of the last write that the shard submitted, if its last run has recorded that when it stopped.
+    fn end_at_stop(&self) -> Option<Lsn> {
+        None
+    }
+    /// Returns the bytes that follow the data blocks of a listed table. The result is incomplete if the file is missing,
+    /// too short or unreadable.
     fn table_tail(&self, _info: &TableInfo) -> &[u8] {
         &[]
     }
@@ -327,25 +332,6 @@ impl<'a> Scanner<'a> {
         let is_missing = !self.has_segment(segment);
         Corruption { segment, offset, lsn, valid_end: at.end, evidence, is_missing, streams }
     }
-}
-
-/// Returns whether the file starts with the header of this segment of this log.
-#[must_use]
-pub fn is_segment_of(image: &dyn LogImage, segment: SegmentNo, expected: &SegmentHeader) -> bool {
-    let geometry = Geometry { segment_bytes: expected.segment_bytes };
-    geometry.is_addressable(segment)
-        && image.len(segment) == expected.segment_bytes
-        && SegmentHeader::decode(image.range_bytes(segment, 0..BLOCK_BYTES as u64))
-            == Some(SegmentHeader { segment, ..*expected })
-}
-
-/// Returns whether the file has the size of a segment, but a header that fails its checksum. A file of another log has
-/// an intact header.
-#[must_use]
-pub fn has_corrupt_header(image: &dyn LogImage, geometry: Geometry, segment: SegmentNo) -> bool {
-    geometry.is_addressable(segment)
-        && image.len(segment) == geometry.segment_bytes
-        && SegmentHeader::decode(image.range_bytes(segment, 0..BLOCK_BYTES as u64)).is_none()
 }
 
 /// Distance beyond the end of the chain that is searched for evidence of corruption. It far exceeds the extents that

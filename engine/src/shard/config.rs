@@ -152,13 +152,18 @@ impl ShardConfig {
         )
     }
 
-    /// Returns the error for corruption that truncating the log cannot fix.
+    /// Returns the error for a problem that truncating the log cannot fix.
     pub(crate) fn fatal_error(&self, problem: impl Display) -> RecoveryError {
         self.recovery_error(
             false,
             problem,
             "Restore this data directory from a backup. Run `millrace inspect DIR` to see what the directory contains",
         )
+    }
+
+    /// Like [`Self::fatal_error`], for a file of this log that is corrupt or missing.
+    pub(crate) fn unusable_log_error(&self, problem: impl Display) -> RecoveryError {
+        RecoveryError { is_log_unusable: true, ..self.fatal_error(problem) }
     }
 
     /// Returns the error for a shard that has records only in the tier, when no tier is configured.
@@ -168,7 +173,7 @@ impl ShardConfig {
              --tier as before",
             self.shard.0
         );
-        RecoveryError { text, is_skippable: false, is_tier_missing: true, is_index_corrupt: false }
+        RecoveryError { text, is_skippable: false, is_tier_missing: true, is_log_unusable: false }
     }
 
     /// Builds a recovery error. `advice` applies only to a single node: in a cluster, a backup or a truncated log would
@@ -176,7 +181,7 @@ impl ShardConfig {
     fn recovery_error(&self, is_skippable: bool, problem: impl Display, advice: &str) -> RecoveryError {
         let advice = if self.membership.has_peers { CLUSTER_RECOVERY_ADVICE } else { advice };
         let text = format!("shard {}: {problem}. Nothing was changed. {advice}", self.shard.0);
-        RecoveryError { text, is_skippable, is_tier_missing: false, is_index_corrupt: false }
+        RecoveryError { text, is_skippable, is_tier_missing: false, is_log_unusable: false }
     }
 }
 
@@ -190,8 +195,32 @@ pub struct RecoveryError {
     pub is_skippable: bool,
     /// True if nothing is corrupt, but some records are in a tier that is not configured.
     pub is_tier_missing: bool,
-    /// True if an index table or the table list is corrupt. A cluster node can then start with an empty log.
-    pub is_index_corrupt: bool,
+    /// True if damage to a file makes the whole log unusable. A cluster node can then start with an empty one.
+    pub is_log_unusable: bool,
+}
+
+/// What a node whose groups have other replicas does before it repeats a failed recovery.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Remedy {
+    /// It durably moves to a new epoch, which silences its replicas until their groups have replaced them.
+    NewEpoch,
+    /// It replaces the shard's log with an empty one, and keeps the old log until every group has its replicas again.
+    SetLogAside,
+}
+
+impl RecoveryError {
+    /// Returns the next step of a node whose groups have other replicas, or `None` if it cannot start.
+    /// `is_in_new_epoch` is true if this start has already taken [`Remedy::NewEpoch`].
+    #[must_use]
+    pub const fn remedy(&self, is_in_new_epoch: bool) -> Option<Remedy> {
+        if !is_in_new_epoch && (self.is_skippable || self.is_log_unusable) {
+            Some(Remedy::NewEpoch)
+        } else if self.is_log_unusable {
+            Some(Remedy::SetLogAside)
+        } else {
+            None
+        }
+    }
 }
 
 impl Display for RecoveryError {

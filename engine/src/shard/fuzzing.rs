@@ -15,7 +15,7 @@ use crate::stream::op::BatchOp;
 /// # Errors
 /// Fails if the checkpoint is corrupt or belongs to another shard.
 pub fn checkpoint_rows(bytes: &[u8], expected: (u128, ShardId, u64)) -> Result<Vec<Vec<u8>>, String> {
-    let loaded = load(bytes, expected)?;
+    let loaded = load(bytes, expected).map_err(|error| error.to_string())?;
     let rows = loaded.streams.iter().map(|(_, _, stream)| {
         let mut w = Writer::new();
         put_row(&mut w, stream, FeatureLevel::LATEST);

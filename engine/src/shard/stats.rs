@@ -106,6 +106,8 @@ pub struct ShardStats {
     pub invalid_peer_messages_total: u64,
     /// Snapshots installed because no replica's log still had the entries that this replica lacked.
     pub snapshots_installed_total: u64,
+    /// Copies of the checkpoint, and headers or sizes of segments, that were corrupt at the start and were rewritten.
+    pub repaired_files_total: u64,
     /// Reads that encountered corrupt or unreadable records.
     pub corrupt_reads_total: u64,
     /// Reads of the log cleaner and of uploads to the tier that found corrupt records.

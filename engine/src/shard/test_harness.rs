@@ -37,6 +37,8 @@ pub(crate) struct MemoryDisk {
     pub(crate) checkpoint: Option<Vec<u8>>,
     /// The second checkpoint copy. The harness never writes it; only tests do.
     pub(crate) second_checkpoint: Option<Vec<u8>>,
+    /// See [`LogImage::end_at_stop`]. Only tests set it.
+    pub(crate) end_at_stop: Option<Lsn>,
     pub(crate) list: Option<Vec<u8>>,
     pub(crate) tables: BTreeMap<TableId, Vec<u8>>,
     /// The tier, which also survives crashes.
@@ -66,6 +68,10 @@ impl LogImage for MemoryDisk {
             CheckpointCopy::First => self.checkpoint.as_deref(),
             CheckpointCopy::Second => self.second_checkpoint.as_deref(),
         }
+    }
+
+    fn end_at_stop(&self) -> Option<Lsn> {
+        self.end_at_stop
     }
 
     fn tables(&self) -> Option<&[u8]> {
@@ -289,6 +295,12 @@ impl Rig {
     ) -> Result<(Self, RecoverySummary), RecoveryError> {
         let (shard, recovered) = Shard::recover(config, &disk)?;
         disk.list = recovered.new_table_list.clone().or(disk.list);
+        disk.end_at_stop = None;
+        for (segment, header) in &recovered.damaged_segments {
+            let file = disk.segments.get_mut(segment).expect("a damaged segment has a file");
+            file.resize(shard.cx.config.segment_bytes as usize, 0);
+            file[..header.len()].copy_from_slice(header);
+        }
         let mut rig = Self {
             shard,
             disk,

@@ -75,5 +75,5 @@ pub fn check(settings: &Settings) -> anyhow::Result<()> {
 
 fn has_data(data: &Path) -> bool {
     // Opening the directory reports any error.
-    data.join("millrace.toml").try_exists().unwrap_or(true)
+    ["millrace.toml", "millrace.toml.2"].iter().any(|name| data.join(name).try_exists().unwrap_or(true))
 }

@@ -1,18 +1,17 @@
 //! `cluster.toml`, the file that makes a data directory a member of a cluster.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::{fs, io};
 
 use anyhow::{Context as _, anyhow, bail};
-use engine::driver::cluster_clock;
+use engine::driver::{MirroredFile, cluster_clock, keeps_second_copies};
 use engine::shard::NodeMembership;
 use model::{GroupId, NodeId};
 use replication::control::{ClusterMap, next_epoch};
 use replication::membership::Store;
 use serde::{Deserialize, Serialize};
 
-use super::atomic_file;
 use super::initial_cluster::InitialCluster;
 
 /// The contents of `cluster.toml`.
@@ -59,10 +58,9 @@ impl ClusterFile {
     ///
     /// A message for the operator, if the file cannot be read or is corrupt.
     pub fn load(data: &Path) -> anyhow::Result<Option<Self>> {
-        let path = data.join(FILE);
-        let text = match fs::read_to_string(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            read => read.with_context(|| format!("cannot read {}", path.display()))?,
+        let path = data.join(FILE.name);
+        let Some(text) = FILE.read(data).with_context(|| format!("cannot read {}", path.display()))? else {
+            return Ok(None);
         };
         let corrupt = || {
             anyhow!(
@@ -71,10 +69,7 @@ impl ClusterFile {
                 path.display()
             )
         };
-        let (covered, checksum) = text.rsplit_once(CHECKSUM).ok_or_else(corrupt)?;
-        if checksum.trim() != format!("{:08x}", crc32c::crc32c(covered.as_bytes())) {
-            return Err(corrupt());
-        }
+        let covered = verified(&text).ok_or_else(corrupt)?;
         let too_new = || format!("{} is from a later version of Millrace. Run that version", path.display());
         let mut table: toml::Table = toml::from_str(covered).with_context(too_new)?;
         // Version 0.5.0 writes this field, and `is_alone = false`. Only version 0.4.0 sets the two flags.
@@ -99,7 +94,12 @@ impl ClusterFile {
         let covered =
             format!("# This node's place in its cluster. Do not edit it, or copy it to another node.\n{fields}");
         let checksum = crc32c::crc32c(covered.as_bytes());
-        atomic_file::write_atomically(data, FILE, &format!("{covered}{CHECKSUM}{checksum:08x}\n"))
+        FILE.write(data, &format!("{covered}{CHECKSUM}{checksum:08x}\n"), keeps_second_copies(data))
+    }
+
+    /// Restores a corrupt or missing copy of the file from the other.
+    pub fn repair(data: &Path) {
+        FILE.repair(data, keeps_second_copies(data));
     }
 
     /// Durably deletes the file in a data directory.
@@ -108,7 +108,7 @@ impl ClusterFile {
     ///
     /// If the file cannot be deleted.
     pub fn delete(data: &Path) -> io::Result<()> {
-        atomic_file::remove_durably(data, FILE)
+        FILE.remove(data)
     }
 
     /// Returns the engine's view of the file, on the node `me`.
@@ -196,22 +196,30 @@ pub fn cache_of(map: &ClusterMap) -> ClusterMap {
     ClusterMap::decode(&map.encode_cache()).expect("a map decodes its own encoding")
 }
 
+/// Returns the text before the checksum, if that is correct.
+fn verified(text: &str) -> Option<&str> {
+    let (covered, checksum) = text.rsplit_once(CHECKSUM)?;
+    (checksum.trim() == format!("{:08x}", crc32c::crc32c(covered.as_bytes()))).then_some(covered)
+}
+
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-const FILE: &str = "cluster.toml";
+const FILE: MirroredFile = MirroredFile { name: "cluster.toml", is_intact: |text| verified(text).is_some() };
 /// The prefix of the file's last line.
 const CHECKSUM: &str = "# crc32c ";
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
     use crate::initial_cluster::OriginNode;
     use crate::initial_cluster::tests::initial_cluster;
 
     fn keys(data: &Path) -> Vec<String> {
-        let table: toml::Table = toml::from_str(&fs::read_to_string(data.join(FILE)).unwrap()).unwrap();
+        let table: toml::Table = toml::from_str(&fs::read_to_string(data.join(FILE.name)).unwrap()).unwrap();
         let mut keys: Vec<_> = table.keys().cloned().collect();
         keys.sort();
         keys
@@ -262,7 +270,7 @@ mod tests {
     fn corruption_is_detected() {
         let dir = tempfile::tempdir().unwrap();
         ClusterFile::new(initial_cluster(3), None).record(dir.path()).unwrap();
-        let path = dir.path().join(FILE);
+        let path = dir.path().join(FILE.name);
         fs::write(&path, fs::read_to_string(&path).unwrap().replace("node-2", "node-9")).unwrap();
         assert!(ClusterFile::load(dir.path()).unwrap_err().to_string().contains("is corrupt"));
     }
@@ -274,7 +282,7 @@ mod tests {
         let load = |last_line: &str| {
             let covered = format!("changes = 2\n{}{last_line}\n", toml::to_string(&file).unwrap());
             let checksum = crc32c::crc32c(covered.as_bytes());
-            fs::write(dir.path().join(FILE), format!("{covered}{CHECKSUM}{checksum:08x}\n")).unwrap();
+            fs::write(dir.path().join(FILE.name), format!("{covered}{CHECKSUM}{checksum:08x}\n")).unwrap();
             ClusterFile::load(dir.path())
         };
         assert_eq!(load("").unwrap().as_ref(), Some(&file));

@@ -10,15 +10,15 @@ use std::{fmt, io};
 use anyhow::{Context as _, bail};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use engine::driver::{MirroredFile, keeps_second_copies};
 use ring::digest::{SHA256, digest};
 use ring::hmac;
 use ring::rand::{SecureRandom as _, SystemRandom};
+use ring::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair};
 use serde::{Deserialize, Serialize};
 use subtle::ConstantTimeEq as _;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
-
-use super::atomic_file;
 
 /// A node's self-signed certificate and its private key.
 #[derive(Debug)]
@@ -93,16 +93,44 @@ impl Identity {
     ///
     /// A message for the operator, if the key file cannot be created or read.
     pub fn load_or_create(data: &Path) -> anyhow::Result<Arc<Self>> {
-        let path = data.join(FILE);
-        let failed = || format!("cannot load or create the node key {}", path.display());
-        if !path.exists() {
+        let failed = || format!("cannot load or create the node key {}", data.join(FILE.name).display());
+        if !FILE.exists(data) {
             let generated = self_signed(vec![SERVER_NAME.to_owned()]).with_context(failed)?;
             let text = generated.cert.pem() + &generated.signing_key.serialize_pem();
-            atomic_file::write_atomically(data, FILE, &text).with_context(failed)?;
+            FILE.write(data, &text, false).with_context(failed)?;
         }
-        let certificate = CertificateDer::from_pem_file(&path).with_context(failed)?;
-        let key = PrivateKeyDer::from_pem_file(&path).with_context(failed)?;
+        let text = FILE.read(data).with_context(failed)?.unwrap_or_default();
+        let certificate = CertificateDer::from_pem_slice(text.as_bytes()).with_context(failed)?;
+        let key = PrivateKeyDer::from_pem_slice(text.as_bytes()).with_context(failed)?;
         Ok(Arc::new(Self { certificate, key }))
+    }
+
+    /// Checks that this is the identity that the cluster has `pinned`. Only then does its file in the data directory
+    /// get a checksum and a second copy, or is repaired from that copy.
+    ///
+    /// # Errors
+    ///
+    /// A message for the operator, if it is another identity or is corrupt.
+    pub fn verify_and_mirror(&self, data: &Path, pinned: Fingerprint) -> anyhow::Result<()> {
+        let pair =
+            EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, self.key.secret_der(), &SystemRandom::new());
+        let path = data.join(FILE.name);
+        if self.fingerprint() != pinned || pair.is_err() {
+            bail!(
+                "{} is corrupt or was lost: it is not the key that the cluster knows for this node. Put the original \
+                 back, or start this node with an empty data directory, so that it joins as a new node",
+                path.display()
+            );
+        }
+        if keeps_second_copies(data) {
+            FILE.repair(data, true);
+            if let Some(text) = FILE.read(data)?.filter(|text| !MirroredFile::has_checksum(text))
+                && let Err(error) = FILE.write(data, &MirroredFile::with_checksum(text), true)
+            {
+                tracing::warn!(file = %path.display(), %error, "failed to write a copy of a file");
+            }
+        }
+        Ok(())
     }
 
     /// Deletes the identity in a data directory.
@@ -111,7 +139,7 @@ impl Identity {
     ///
     /// If the key file cannot be deleted.
     pub fn delete(data: &Path) -> io::Result<()> {
-        atomic_file::remove_durably(data, FILE)
+        FILE.remove(data)
     }
 
     /// Returns the fingerprint of the node's certificate.
@@ -185,7 +213,7 @@ pub(crate) const SERVER_NAME: &str = "millrace";
 /// Minimum length of a join secret. Proofs are public, so a short secret could be guessed offline.
 const SECRET_BYTES_MIN: usize = 32;
 const PROOF_BYTES: usize = 16;
-const FILE: &str = "node.pem";
+const FILE: MirroredFile = MirroredFile { name: "node.pem", is_intact: MirroredFile::has_checksum };
 
 #[cfg(test)]
 mod tests {

@@ -18,8 +18,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use model::NodeId;
 use serde::{Deserialize, Serialize};
 
-use super::atomic_file;
 use super::identity::random;
+use super::{atomic_file, checked_json};
 
 /// One run of a process on a data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -78,7 +78,10 @@ impl Incarnations {
     pub fn start(data: &Path) -> io::Result<Self> {
         let state = match std::fs::read(data.join(FILE)) {
             // With a corrupt file the node looks like a stale copy, from which it recovers by itself.
-            Ok(text) => serde_json::from_slice(&text).unwrap_or_default(),
+            Ok(text) => checked_json::decode(&text).unwrap_or_else(|| {
+                tracing::warn!(path = %data.join(FILE).display(), "ignoring a corrupt incarnation history");
+                IncarnationState::default()
+            }),
             Err(error) if error.kind() == io::ErrorKind::NotFound => IncarnationState::default(),
             Err(error) => return Err(error),
         };
@@ -178,7 +181,7 @@ impl Incarnations {
     }
 
     fn write(&self, state: &IncarnationState) -> io::Result<()> {
-        atomic_file::write_atomically(&self.data, FILE, &serde_json::to_string(state)?)
+        atomic_file::write_atomically(&self.data, FILE, &checked_json::encode(state)?)
     }
 }
 

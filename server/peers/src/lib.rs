@@ -8,6 +8,7 @@ pub mod address_hints;
 pub mod atomic_file;
 pub mod call;
 pub mod channel;
+mod checked_json;
 pub mod clock_sync;
 pub mod cluster_file;
 pub mod compression;

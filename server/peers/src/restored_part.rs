@@ -8,7 +8,7 @@ use anyhow::{Context as _, bail};
 use replication::control::Part;
 use serde::{Deserialize, Serialize};
 
-use super::atomic_file;
+use super::{atomic_file, checked_json};
 
 /// The inputs of a restore in parts. Parts belong together if they have the same inputs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,11 +38,11 @@ impl RestoredPart {
     /// A message for the operator, if the file cannot be read or is corrupt.
     pub fn load(data: &Path) -> anyhow::Result<Option<Self>> {
         let path = data.join(FILE);
-        let text = match fs::read_to_string(&path) {
+        let text = match fs::read(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             read => read.with_context(|| format!("cannot read {}", path.display()))?,
         };
-        serde_json::from_str(&text).map(Some).with_context(|| format!("{} is corrupt", path.display()))
+        checked_json::decode(&text).map(Some).with_context(|| format!("{} is corrupt", path.display()))
     }
 
     /// Writes the file to a data directory atomically.
@@ -51,7 +51,7 @@ impl RestoredPart {
     ///
     /// If the file cannot be written.
     pub fn record(&self, data: &Path) -> io::Result<()> {
-        atomic_file::write_atomically(data, FILE, &serde_json::to_string(self)?)
+        atomic_file::write_atomically(data, FILE, &checked_json::encode(self)?)
     }
 
     /// Durably deletes the file in a data directory.

@@ -383,6 +383,7 @@ impl Cluster {
             };
             machine.restore_scrub_state(&files.scrub_state);
             summary.replayed.iter().for_each(|segment| files.disk.sync(*segment));
+            files.disk.repair_segments(&summary.damaged_segments);
             summary.checkpoint_repair_source.into_iter().for_each(|used| files.disk.repair_checkpoint(used));
             files.disk.keep_tables(summary.new_table_list, &summary.tables);
             ledger.iter_mut().for_each(|ledger| ledger.register(shard_id(shards.len()), machine.usage()));

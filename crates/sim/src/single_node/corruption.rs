@@ -16,6 +16,7 @@ use model::{Failure, Routes, ShardId};
 
 use super::SingleNodeSim;
 use super::crash::{audit_lease, checkpoint_durable, replay_end, target_of};
+use super::segment_damage::SegmentDamage;
 use crate::coverage::{CoveragePoint, Fault, Phase};
 use crate::disk::{Disk, HiddenSegment, SECTOR_BYTES};
 use crate::node::SimShard;
@@ -28,6 +29,7 @@ use crate::violation::{Rule, Violation, violated};
 enum CorruptionUndo {
     Bytes(SegmentNo, Vec<(usize, Vec<u8>)>),
     Segment(HiddenSegment),
+    File(SegmentDamage),
     /// The original checkpoint copies, and the number that are still intact.
     Checkpoints([Option<Vec<u8>>; 2], usize),
     Nothing,
@@ -127,6 +129,10 @@ impl SingleNodeSim {
                 let segment = *segments.get(rng.index(segments.len().max(1)))?;
                 sim_shard.disk.hide(segment).map(CorruptionUndo::Segment)
             }
+            Fault::CorruptSegmentFile => {
+                SegmentDamage::inject(&mut sim_shard.disk, &sim_shard.oracle, replay_from, rng)
+                    .map(CorruptionUndo::File)
+            }
             Fault::CorruptCheckpoint | Fault::CorruptMissingCheckpoint => {
                 let before = sim_shard.disk.checkpoints_mut().clone();
                 let targets = rng.pick(&[&[0][..], &[1], &[0, 1]]);
@@ -188,12 +194,21 @@ impl SingleNodeSim {
                         format!("recovery failed although one checkpoint copy is intact: {error}"),
                     );
                 }
+                if matches!(undo, CorruptionUndo::File(damage) if damage.is_harmless) {
+                    return violated(Rule::Recovery, format!("recovery failed although it lacks no extent: {error}"));
+                }
                 coverage.point(CoveragePoint::CorruptionFailsRecovery);
                 return Ok(());
             }
         };
         if recovered_shard.recovered.checkpoint_corruption.is_some() {
             coverage.point(CoveragePoint::CopyUsed);
+        } else if let CorruptionUndo::Checkpoints(before, _) = undo {
+            let is_changed =
+                |copy| sim_shard.disk.checkpoint(copy).is_some_and(|now| Some(now) != before[copy as usize].as_deref());
+            if CheckpointCopy::ALL.into_iter().any(is_changed) {
+                return violated(Rule::CorruptionReported, "a corrupt copy of the checkpoint was not reported");
+            }
         }
         let used = recovered_shard.recovered.checkpoint_repair_source.unwrap_or(CheckpointCopy::First);
         let end = recovered_shard.recovered.end;
@@ -235,6 +250,7 @@ const fn is_corruption(fault: Fault) -> bool {
             | Fault::CorruptMisdirectedWrite
             | Fault::CorruptLostFlush
             | Fault::CorruptMissingSegment
+            | Fault::CorruptSegmentFile
             | Fault::CorruptCheckpoint
             | Fault::CorruptMissingCheckpoint
             | Fault::ShardCountChanged
@@ -251,13 +267,14 @@ fn revert_corruption(disk: &mut Disk, undo: CorruptionUndo) {
             }
         }
         CorruptionUndo::Segment(hidden) => disk.unhide(hidden),
+        CorruptionUndo::File(damage) => damage.revert(disk),
         CorruptionUndo::Checkpoints(before, _) => *disk.checkpoints_mut() = before,
         CorruptionUndo::Nothing => {}
     }
 }
 
-/// Returns true if the corrupt disk holds evidence that the log was durable beyond `end`: an intact later extent, or
-/// the checkpoint.
+/// Returns true if the corrupt disk holds evidence that the log may have been durable beyond `end`: a damaged file, an
+/// intact later extent, or the checkpoint.
 fn has_durability_evidence(
     oracle: &ShardOracle,
     disk: &Disk,
@@ -273,10 +290,12 @@ fn has_durability_evidence(
             geometry.segment(lsn) == *segment && *start < offset + len && offset < start + old.len()
         }),
         CorruptionUndo::Segment(_) => !disk.has(geometry.segment(lsn)),
-        CorruptionUndo::Checkpoints(..) | CorruptionUndo::Nothing => false,
+        CorruptionUndo::File(_) | CorruptionUndo::Checkpoints(..) | CorruptionUndo::Nothing => false,
     };
     let by_extent = oracle.extents().any(|e| e.durable_lsn > end && !is_corrupt(e.lsn, e.end));
-    by_extent || replay_end(disk, used).max(checkpoint_durable(disk, used)) > end
+    matches!(undo, CorruptionUndo::File(_))
+        || by_extent
+        || replay_end(disk, used).max(checkpoint_durable(disk, used)) > end
 }
 
 /// Returns true if the stream has records in the corrupted range.
@@ -289,6 +308,7 @@ fn touches(oracle: &ShardOracle, stream: &StreamOracle, undo: &CorruptionUndo) -
             geometry.segment(lsn) == *segment
                 && before.iter().any(|(start, old)| *start < end && offset < start + old.len())
         }),
+        CorruptionUndo::File(damage) => frames_of(stream).any(|(lsn, frame_bytes)| damage.has_cut(lsn, frame_bytes)),
         CorruptionUndo::Segment(_) | CorruptionUndo::Checkpoints(..) | CorruptionUndo::Nothing => false,
     }
 }

@@ -75,6 +75,7 @@ impl SingleNodeSim {
             | Fault::CorruptMisdirectedWrite
             | Fault::CorruptLostFlush
             | Fault::CorruptMissingSegment
+            | Fault::CorruptSegmentFile
             | Fault::CorruptCheckpoint
             | Fault::CorruptMissingCheckpoint
             | Fault::ShardCountChanged => unreachable!("these faults accompany a crash"),

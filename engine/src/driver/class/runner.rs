@@ -142,7 +142,7 @@ impl ClassRunner {
             }
             unlisted.extend(LogDir::table_id(&name).map(|id| (id, FileChange::Remove(entry.path()))));
         }
-        let image = DiskImage::open(&log, segment_bytes)?;
+        let image = DiskImage::open(&log)?;
         let result = Shard::recover(setup.config.clone(), &image);
         if let Some(unreadable) = image.into_read_error(result.is_err()) {
             return Err(unreadable.into());

@@ -10,9 +10,8 @@ use crate::driver::datadir::label::Label;
 use crate::driver::datadir::lock::DirectoryLock;
 use crate::driver::datadir::logs::delete_logs;
 use crate::driver::datadir::manage::add_drives;
-use crate::driver::datadir::superblock::{Contents, sync_dir};
+use crate::driver::datadir::superblock::{Contents, SUPERBLOCK_FILE};
 use crate::driver::datadir::survey::{Condition, survey};
-use crate::driver::io::segment_files::{SUPERBLOCK, remove_if_exists};
 use crate::driver::start_error::StartError;
 
 /// Durably deletes the logs and the superblock in `dir`, so that its next use creates a new node. Other files stay.
@@ -35,7 +34,7 @@ pub fn clear_directory(dir: &Path, drives: &[PathBuf]) -> Result<(), StartError>
         let _lock = DirectoryLock::acquire_read_only(path)?;
         delete_logs(path).and_then(|()| Label::delete(path)).map_err(StartError::io("delete the logs in", path))?;
     }
-    let deleted = delete_logs(dir).and_then(|()| remove_if_exists(&dir.join(SUPERBLOCK))).and_then(|()| sync_dir(dir));
+    let deleted = delete_logs(dir).and_then(|()| SUPERBLOCK_FILE.remove(dir));
     deleted.map_err(StartError::io("delete the logs in", dir))?;
     drop(lock);
     add_drives(dir, &cleared).map(drop)

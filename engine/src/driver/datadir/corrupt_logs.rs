@@ -1,4 +1,4 @@
-//! Logs that a cluster node has set aside, because their index is corrupt
+//! Logs that a cluster node has set aside, because a file that they need is corrupt or missing
 //! (docs/contributors/design/recovery.md#corruption).
 //!
 //! The shard starts with an empty log, and its groups replace its replicas. Until they have, the old log may hold the

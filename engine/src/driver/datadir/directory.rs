@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! DIR/millrace.toml                    superblock: format version, parameters and layout; written atomically
+//! DIR/millrace.toml.2                  its second copy
 //! DIR/millrace.lock                    locked, like DIR itself, by the process that uses DIR
 //! DIR/restore-incomplete               empty marker: a restore is writing the logs, or was interrupted
 //! DIR/log-<shard>.begun                empty marker: the shard's log has had at least one segment
@@ -9,8 +10,9 @@
 //! DIR/log/<shard>/checkpoint           the current checkpoint
 //! DIR/log/<shard>/checkpoint.2         its second copy
 //! DIR/log/<shard>/scrub                the progress of the scrubber
+//! DIR/log/<shard>/end                  the end of the log, while the shard is stopped
 //! DIR/log/<shard>/*.tmp                incomplete files; removed at startup
-//! DIR/log/<shard>.corrupt/             a former log with a corrupt index, until its replicas have been replaced
+//! DIR/log/<shard>.corrupt/             a former log that is unusable, until its replicas have been replaced
 //! ```
 //!
 //! A drive has the same `log` tree and markers for its shards, and a label instead of the superblock.
@@ -28,7 +30,7 @@ use crate::driver::datadir::lock::{DirectoryLock, LOCK};
 use crate::driver::datadir::log_space::delete_record;
 use crate::driver::datadir::logs::{check_presence, create_logs, has_log, prepare_logs};
 use crate::driver::datadir::placement;
-use crate::driver::datadir::superblock::{Contents, RESTORE_HINT, SuperblockFile, random_id};
+use crate::driver::datadir::superblock::{Contents, RESTORE_HINT, SUPERBLOCK_FILE, SuperblockFile, random_id};
 use crate::driver::datadir::survey::{Sighting, survey};
 use crate::driver::datadir::version::check_version;
 use crate::driver::io::probe::file_system_warning;
@@ -68,10 +70,11 @@ impl DataDirectory {
             let reason = "a restore into it has not finished. Run `millrace restore` again".to_owned();
             return Err(StartError::Corrupt { dir: dir.clone(), reason });
         }
-        if !dir.join(SUPERBLOCK).exists() {
+        if !SUPERBLOCK_FILE.exists(dir) {
             survey(dir, None, &config.drives).iter().try_for_each(Sighting::require_intact)?;
         }
         let mut directory = Self::lock(dir, DirectoryLock::acquire)?;
+        directory.file.repair();
         directory.warnings.extend(file_system_warning(dir));
         let contents = directory.file.contents();
         if contents.layout.shards.is_empty() {
@@ -94,7 +97,9 @@ impl DataDirectory {
     /// Opens an existing data directory without modifying it. It has no shards if no server has used it yet.
     pub(crate) fn open_existing(dir: &Path) -> Result<Self, StartError> {
         let file = dir.join(SUPERBLOCK);
-        if let Err(error) = fs::metadata(&file) {
+        if let Err(error) = fs::metadata(&file)
+            && !SUPERBLOCK_FILE.exists(dir)
+        {
             if error.kind() == io::ErrorKind::NotFound {
                 check_is_new(dir)?;
             }
@@ -160,7 +165,7 @@ impl DataDirectory {
             let Contents { superblock, layout, .. } = self.file.contents();
             let unused = Contents::without_shards(superblock.directory_id, layout.drives);
             if self.created.superblock {
-                let _ = fs::remove_file(self.dir.join(SUPERBLOCK));
+                let _ = SUPERBLOCK_FILE.remove(&self.dir);
                 let _ = fs::remove_file(self.dir.join(format!("{SUPERBLOCK}.tmp")));
             } else if self.file.update(|contents| *contents = unused).is_err() {
                 return;

@@ -70,7 +70,7 @@ pub(super) fn count_replicas(
 ) -> Result<usize, StartError> {
     let contents = directory.file.contents();
     let config = shard_config(&offline_config(directory, initial_members), &contents, shard);
-    let image = DiskImage::open(&LogDir::new(path, shard), contents.superblock.segment_bytes)?;
+    let image = DiskImage::open(&LogDir::new(path, shard))?;
     let recovered = Shard::recover(config, &image);
     if let Some(unreadable) = image.into_read_error(recovered.is_err()) {
         return Err(unreadable);
@@ -111,7 +111,7 @@ fn inspect_logs(
     check_presence(path, &shards)?;
     let mut reports = Vec::new();
     for shard in shards {
-        let image = DiskImage::open(&LogDir::new(path, shard), contents.superblock.segment_bytes)?;
+        let image = DiskImage::open(&LogDir::new(path, shard))?;
         let report = inspect(&shard_config(config, contents, shard), &image);
         if let Some(unreadable) = image.into_read_error(report.recovery.is_err()) {
             return Err(unreadable);

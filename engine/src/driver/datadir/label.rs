@@ -9,18 +9,17 @@
 //!
 //! This happens at each start, at each shutdown, and periodically in between. See docs/contributors/design/drives.md.
 
-use std::fs;
 use std::io;
 use std::path::Path;
 
-use model::FeatureLevel;
+use model::{Feature, FeatureLevel};
 
 use crate::driver::datadir::layout::DriveId;
+use crate::driver::datadir::mirrored::MirroredFile;
 use crate::driver::datadir::superblock::{
-    REQUIRED_LEVEL, SuperblockFile, check_required_level, level_in, random_id, sync_dir, with_checksum,
-    write_atomically,
+    REQUIRED_LEVEL, SuperblockFile, check_required_level, level_in, random_id, with_checksum,
 };
-use crate::driver::io::segment_files::{is_out_of_space, remove_if_exists};
+use crate::driver::io::segment_files::is_out_of_space;
 use crate::driver::start_error::StartError;
 
 /// The contents of a label.
@@ -50,22 +49,21 @@ impl Label {
     ///
     /// The error for a label of a later feature level wraps an [`UnsupportedLevel`](model::UnsupportedLevel).
     pub(super) fn read(path: &Path) -> io::Result<Option<Self>> {
-        let bytes = match fs::read(path.join(LABEL)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            bytes => bytes?,
-        };
-        let text = String::from_utf8_lossy(&bytes);
+        let Some(text) = LABEL.read(path)? else { return Ok(None) };
         check_required_level(&text).map_err(io::Error::other)?;
-        Self::parse(&text).map(Some).ok_or_else(|| io::Error::other(format!("{LABEL} is corrupt")))
+        Self::parse(&text).map(Some).ok_or_else(|| io::Error::other(format!("{} is corrupt", LABEL.name)))
     }
 
     pub(super) fn write(self, path: &Path) -> io::Result<()> {
-        write_atomically(path, LABEL, &self.render())
+        LABEL.write(path, &self.render(), self.is_mirrored())
     }
 
     pub(super) fn delete(path: &Path) -> io::Result<()> {
-        remove_if_exists(&path.join(LABEL))?;
-        sync_dir(path)
+        LABEL.remove(path)
+    }
+
+    const fn is_mirrored(self) -> bool {
+        self.required_level.enables(Feature::SecondCopies)
     }
 
     fn render(self) -> String {
@@ -102,6 +100,7 @@ pub(super) fn advance_incarnation(file: &SuperblockFile, id: DriveId, path: &Pat
         // An empty mount point, or another drive that was mounted over this one, must not get the label.
         let label = Label::read(path)?.filter(|label| label.id == id);
         let label = label.ok_or_else(|| io::Error::other("its label has disappeared"))?;
+        LABEL.repair(path, label.is_mirrored());
         let incarnation = file.update_drive(id, |entry| {
             entry.incarnation_max += 1;
             entry.incarnation_max
@@ -112,5 +111,4 @@ pub(super) fn advance_incarnation(file: &SuperblockFile, id: DriveId, path: &Pat
     advance().or_else(|error| if is_out_of_space(&error) { Ok(()) } else { Err(error) })
 }
 
-/// Name of the label file.
-const LABEL: &str = "millrace-drive.toml";
+const LABEL: MirroredFile = MirroredFile { name: "millrace-drive.toml", is_intact: MirroredFile::has_checksum };

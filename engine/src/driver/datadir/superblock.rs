@@ -11,10 +11,11 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use model::placement::Placement;
-use model::{FeatureLevel, NodeLevel, UnsupportedLevel};
+use model::{Feature, FeatureLevel, NodeLevel, UnsupportedLevel};
 
 use crate::driver::config::Superblock;
 use crate::driver::datadir::layout::{DriveEntry, DriveId, Layout, ShardEntry};
+use crate::driver::datadir::mirrored::MirroredFile;
 use crate::driver::io::segment_files::{SUPERBLOCK, create_private_file};
 use crate::driver::start_error::StartError;
 use crate::driver::supported_level::supported_level;
@@ -58,12 +59,16 @@ impl Contents {
 
     /// Reads the superblock file in `dir`. Returns `None` if there is none.
     pub(super) fn read(dir: &Path) -> Result<Option<Self>, StartError> {
-        let file = dir.join(SUPERBLOCK);
-        match fs::read(&file) {
-            Ok(bytes) => parse(&bytes).map(Some).map_err(|error| error.into_start_error(dir)),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(StartError::io("read", &file)(error)),
-        }
+        let text = SUPERBLOCK_FILE.read(dir).map_err(StartError::io("read", &dir.join(SUPERBLOCK)))?;
+        text.map(|text| parse(text.as_bytes()).map_err(|error| error.into_start_error(dir))).transpose()
+    }
+
+    fn write(&self, dir: &Path) -> io::Result<()> {
+        SUPERBLOCK_FILE.write(dir, &render(self, env!("CARGO_PKG_VERSION")), self.is_mirrored())
+    }
+
+    const fn is_mirrored(&self) -> bool {
+        self.level.required.enables(Feature::SecondCopies)
     }
 }
 
@@ -83,7 +88,13 @@ impl SuperblockFile {
 
     /// Durably writes the current contents, which creates the file of a new directory.
     pub(super) fn write(&self) -> io::Result<()> {
-        write_atomically(&self.dir, SUPERBLOCK, &render(&self.lock().contents, env!("CARGO_PKG_VERSION")))
+        self.lock().contents.write(&self.dir)
+    }
+
+    /// Restores a corrupt or missing copy of the file from the other.
+    pub(super) fn repair(&self) {
+        let state = self.lock();
+        SUPERBLOCK_FILE.repair(&self.dir, state.contents.is_mirrored());
     }
 
     /// Applies `change`, and durably replaces the file if the result differs.
@@ -97,7 +108,7 @@ impl SuperblockFile {
             if state.is_closed {
                 return Err(io::Error::other("the data directory is closed"));
             }
-            write_atomically(&self.dir, SUPERBLOCK, &render(&contents, env!("CARGO_PKG_VERSION")))?;
+            contents.write(&self.dir)?;
             state.contents = contents;
         }
         Ok(result)
@@ -348,12 +359,15 @@ fn is_consistent(layout: &Layout, placement: Placement) -> bool {
 
 /// Returns whether the last line is the checksum of the preceding lines. A file without a checksum line passes, because
 /// another version may not write one.
-fn has_valid_checksum(text: &str) -> bool {
+pub(super) fn has_valid_checksum(text: &str) -> bool {
     let Some(at) = text.rfind(CHECKSUM) else { return true };
     let (covered, line) = text.split_at(at);
     line == format!("{CHECKSUM}\"{:08x}\"\n", crc32c::crc32c(covered.as_bytes()))
 }
 
+/// The two copies of the superblock. A file of another version counts as intact, even if it has no checksum.
+pub(super) const SUPERBLOCK_FILE: MirroredFile =
+    MirroredFile { name: SUPERBLOCK, is_intact: |text| parse(text.as_bytes()) != Err(SuperblockError::Corrupt) };
 /// The format of a superblock that lists drives and shards. The formats of all other files are the same as in 2.
 const LAYOUT_FORMAT: u32 = 3;
 /// The format of a superblock that also has feature levels.

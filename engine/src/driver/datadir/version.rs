@@ -38,7 +38,7 @@ fn require_upgraded(dir: &Path, Contents { superblock, layout, .. }: &Contents) 
     let routes = layout.routes(superblock.placement);
     // Such a directory has no drives, and its first shard has the metadata group.
     let shard = ShardId(0);
-    let image = DiskImage::open(&LogDir::new(dir, shard), superblock.segment_bytes)?;
+    let image = DiskImage::open(&LogDir::new(dir, shard))?;
     let config = NodeConfig::new(dir.to_owned()).shard_config(shard, routes, superblock, u64::MAX);
     // Segments may exist only in the tier.
     let problem = match Shard::recover(ShardConfig { has_tier: true, ..config }, &image) {

@@ -25,7 +25,7 @@ use table::{TableId, TableInfo};
 use crate::driver::faults::{self, FaultPoint};
 use crate::driver::io::segment_files::{LogDir, is_resource_exhausted};
 use crate::driver::start_error::StartError;
-use crate::log::SegmentNo;
+use crate::log::{Lsn, SegmentNo};
 use crate::shard::{CheckpointCopy, LogImage};
 
 /// Restricts the process's transparent huge pages to the mappings that request them, which are the read buffers.
@@ -54,16 +54,16 @@ pub(crate) struct DiskImage {
     checkpoints: [Option<ImageFile>; 2],
     list: Option<ImageFile>,
     tables: BTreeMap<TableId, ImageFile>,
-    /// The first read error outside the checkpoints.
+    end_at_stop: Option<Lsn>,
+    /// The first read error in a segment or in the table list.
     read_error: RefCell<Option<StartError>>,
     /// The first read error in a checkpoint copy. It is not fatal if the other copy is usable.
     checkpoint_read_error: RefCell<Option<StartError>>,
 }
 
 impl DiskImage {
-    /// Maps the existing files. Every segment file must be `segment_bytes` long, because it gets its name only once it
-    /// is fully allocated.
-    pub(crate) fn open(log: &LogDir, segment_bytes: u64) -> Result<Self, StartError> {
+    /// Maps the existing files. A truncated one is mapped only as far as it goes.
+    pub(crate) fn open(log: &LogDir) -> Result<Self, StartError> {
         let list = || StartError::io("list", log.path());
         let mut segments = BTreeMap::new();
         let mut tables = BTreeMap::new();
@@ -74,17 +74,7 @@ impl DiskImage {
                 tables.insert(id, ImageFile::open(entry.path())?);
             }
             let Some(segment) = name.to_str().and_then(LogDir::segment_no) else { continue };
-            let image = ImageFile::open(entry.path())?;
-            if image.map.len() as u64 != segment_bytes {
-                let reason = format!(
-                    "segment file {} has {} bytes, but should have {segment_bytes}. Restore the file or the \
-                     whole data directory from a backup",
-                    entry.path().display(),
-                    image.map.len(),
-                );
-                return Err(StartError::Corrupt { dir: log.data_dir().to_owned(), reason });
-            }
-            segments.insert(segment, image);
+            segments.insert(segment, ImageFile::open(entry.path())?);
         }
         let mut checkpoints = [None, None];
         for (slot, copy) in checkpoints.iter_mut().zip(CheckpointCopy::ALL) {
@@ -95,7 +85,7 @@ impl DiskImage {
         let list = if list.exists() { Some(ImageFile::open(list)?) } else { None };
         let read_error = RefCell::new(None);
         let checkpoint_read_error = RefCell::new(None);
-        Ok(Self { segments, checkpoints, list, tables, read_error, checkpoint_read_error })
+        Ok(Self { segments, checkpoints, list, tables, end_at_stop: log.read_end(), read_error, checkpoint_read_error })
     }
 
     /// Returns the first read error. If there is one, the result of recovery must be discarded. An error in a
@@ -168,7 +158,17 @@ impl LogImage for DiskImage {
 
     fn table_tail(&self, info: &TableInfo) -> &[u8] {
         let tail = info.tail_offset()..info.image_bytes();
-        self.tables.get(&info.id).map_or(&[], |file| Self::readable_slice(file, tail, &self.read_error))
+        let error = RefCell::new(None);
+        let bytes = self.tables.get(&info.id).map_or(&[][..], |file| Self::readable_slice(file, tail, &error));
+        // The shard rebuilds a table with an unreadable sector, but a lack of resources says nothing about the table.
+        if let Some(error @ StartError::Io { .. }) = error.into_inner() {
+            self.read_error.borrow_mut().get_or_insert(error);
+        }
+        bytes
+    }
+
+    fn end_at_stop(&self) -> Option<Lsn> {
+        self.end_at_stop
     }
 }
 
@@ -270,13 +270,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let log = LogDir::new(dir.path(), ShardId(0));
         fs::create_dir_all(log.path()).unwrap();
-        assert_eq!(DiskImage::open(&log, 8192).unwrap().segments(), []);
+        assert_eq!(DiskImage::open(&log).unwrap().segments(), []);
         for segment in [SegmentNo(3), SegmentNo(17)] {
             fs::write(log.segment(segment), [u8::try_from(segment.0).unwrap(); 8192]).unwrap();
         }
         fs::write(log.checkpoint(CheckpointCopy::First), b"checkpoint").unwrap();
         fs::write(log.segment_tmp(SegmentNo(4)), b"unfinished").unwrap();
-        let image = DiskImage::open(&log, 8192).unwrap();
+        let image = DiskImage::open(&log).unwrap();
         assert_eq!(image.segments(), [SegmentNo(3), SegmentNo(17)]);
         assert_eq!(image.bytes(SegmentNo(17)), [17; 8192]);
         assert_eq!(image.checkpoint(CheckpointCopy::First), Some(&b"checkpoint"[..]));
@@ -284,14 +284,16 @@ mod tests {
     }
 
     #[test]
-    fn the_error_for_a_truncated_segment_names_the_file() {
+    fn a_truncated_segment_has_only_the_bytes_of_its_file() {
         let dir = tempfile::tempdir().unwrap();
         let log = LogDir::new(dir.path(), ShardId(0));
         fs::create_dir_all(log.path()).unwrap();
-        fs::write(log.segment(SegmentNo(1)), [0; 100]).unwrap();
-        let error = DiskImage::open(&log, 8192).unwrap_err().to_string();
-        assert!(error.contains("0000000000000001.seg has 100 bytes"), "{error}");
-        assert!(error.starts_with(&format!("data directory {}: ", dir.path().display())), "{error}");
+        fs::write(log.segment(SegmentNo(1)), [7; 100]).unwrap();
+        fs::write(log.segment(SegmentNo(2)), []).unwrap();
+        let image = DiskImage::open(&log).unwrap();
+        assert_eq!(image.range_bytes(SegmentNo(1), 0..8192), [7; 100]);
+        assert!(image.range_bytes(SegmentNo(1), 4096..8192).is_empty() && image.bytes(SegmentNo(2)).is_empty());
+        assert!(image.into_read_error(true).is_none());
     }
 
     #[test]
@@ -301,7 +303,7 @@ mod tests {
         fs::create_dir_all(log.path()).unwrap();
         let len = 2 * PIECE_BYTES as u64;
         fs::write(log.segment(SegmentNo(1)), vec![7; 2 * PIECE_BYTES]).unwrap();
-        let image = DiskImage::open(&log, len).unwrap();
+        let image = DiskImage::open(&log).unwrap();
         // Mapped pages beyond the end of the file raise the same signal as unreadable pages.
         File::options().write(true).open(log.segment(SegmentNo(1))).unwrap().set_len(40_960).unwrap();
         assert_eq!(image.range_bytes(SegmentNo(1), 36_864..40_960), [7; 4096]);

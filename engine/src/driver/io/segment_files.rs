@@ -8,13 +8,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use model::ShardId;
-use rustix::fs::{FlockOperation, OFlags, flock};
+use rustix::fs::{FallocateFlags, FlockOperation, OFlags, fallocate, flock};
 use rustix::io::Errno;
 use table::TableId;
 
 #[cfg(feature = "faults")]
 use crate::driver::faults::{self, FaultPoint};
-use crate::log::SegmentNo;
+use crate::log::{Lsn, SegmentNo};
 use crate::shard::CheckpointCopy;
 
 /// The directory of one shard's log, `DIR/log/<shard>/`, and its marker file `DIR/log-<shard>.begun`.
@@ -150,6 +150,35 @@ impl LogDir {
         self.sync()
     }
 
+    /// Durably gives a damaged segment its header and its size again.
+    pub(crate) fn repair_segment(&self, segment: SegmentNo, header: &[u8], segment_bytes: u64) -> io::Result<()> {
+        let file = open_log_file(&self.segment(segment), false, OpenMode::ReadWrite)?;
+        restore_size(&file, segment_bytes)?;
+        file.write_all_at(header, 0)?;
+        file.sync_all()
+    }
+
+    /// Returns the end that the shard has recorded at its last stop, unless the record is missing or corrupt.
+    pub(crate) fn read_end(&self) -> Option<Lsn> {
+        let bytes = fs::read(self.path.join(END_RECORD)).ok()?;
+        let end = Lsn(u64::from_le_bytes(*bytes.first_chunk()?));
+        (bytes == encode_end(end)).then_some(end)
+    }
+
+    /// Records that the shard has stopped, and has submitted no write beyond `end`.
+    pub(crate) fn record_end(&self, end: Lsn) -> io::Result<()> {
+        let file = create_private_file(&self.path.join(END_RECORD))?;
+        file.write_all_at(&encode_end(end), 0)?;
+        file.sync_all()?;
+        self.sync()
+    }
+
+    /// Durably removes that record. This must precede the next write to the log.
+    pub(crate) fn forget_end(&self) -> io::Result<()> {
+        remove_if_exists(&self.path.join(END_RECORD))?;
+        self.sync()
+    }
+
     /// Atomically and durably replaces the table list.
     pub(crate) fn replace_table_list(&self, list: &[u8]) -> io::Result<()> {
         fs::rename(self.write_table_list(list)?, self.tables())?;
@@ -184,6 +213,21 @@ impl LogDir {
     pub(crate) fn sync(&self) -> io::Result<()> {
         File::open(&self.path)?.sync_all()
     }
+}
+
+fn encode_end(end: Lsn) -> Vec<u8> {
+    let position = end.0.to_le_bytes();
+    [&position[..], &crc32c::crc32c(&position).to_le_bytes()].concat()
+}
+
+/// Gives a truncated segment file its size again. The missing part then reads as zeros.
+pub(crate) fn restore_size(file: &File, segment_bytes: u64) -> io::Result<()> {
+    if file.metadata()?.len() != segment_bytes {
+        // Allocate the space, so that no write to the log finds the disk full.
+        fallocate(file, FallocateFlags::empty(), 0, segment_bytes)?;
+        file.set_len(segment_bytes)?;
+    }
+    Ok(())
 }
 
 /// The access mode of a log file.
@@ -403,6 +447,8 @@ pub(crate) fn open_to_read(log: &LogDir, direct: bool, from: ReadSource) -> io::
 
 /// Name of the superblock file, which holds the fixed parameters of a data directory.
 pub(crate) const SUPERBLOCK: &str = "millrace.toml";
+/// Name of the file in which a stopped shard has recorded the end of its log.
+const END_RECORD: &str = "end";
 /// Extension of the marker files that record that a log has had a segment.
 pub(crate) const MARKER_EXTENSION: &str = "begun";
 const DIR_MODE: u32 = 0o700;

@@ -1,6 +1,7 @@
 //! Decodes a checkpoint file and its pieces.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::sync::Arc;
 
 use model::{GroupId, ShardId};
@@ -112,10 +113,27 @@ impl LoadedCheckpoint {
     }
 }
 
+/// The reason why a checkpoint cannot be loaded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LoadError {
+    /// The file fails its checksums or is incomplete.
+    Damaged(&'static str),
+    /// The file is intact, but another version or another shard has written it.
+    Foreign(&'static str),
+}
+
+impl fmt::Display for LoadError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (Self::Damaged(problem) | Self::Foreign(problem)) = self;
+        f.write_str(problem)
+    }
+}
+
 /// Decodes a checkpoint. `expected` is the directory ID, shard and segment size that it must belong to.
-pub(crate) fn load(bytes: &[u8], expected: (u128, ShardId, u64)) -> Result<LoadedCheckpoint, String> {
-    let corrupt = |_: Malformed| "the checkpoint is corrupt".to_string();
-    let mut r = open(bytes).ok_or("the checkpoint is corrupt or has an unsupported format version")?;
+pub(crate) fn load(bytes: &[u8], expected: (u128, ShardId, u64)) -> Result<LoadedCheckpoint, LoadError> {
+    let corrupt = |_: Malformed| LoadError::Damaged("the checkpoint is corrupt");
+    let mut r =
+        open(bytes).ok_or(LoadError::Damaged("the checkpoint is corrupt or has an unsupported format version"))?;
     let mut loaded = LoadedCheckpoint {
         replay: LogEnd { end: Lsn(0), prev_lsn: Lsn(0), prev_header_crc: 0, epoch: 0 },
         durable_lsn: Lsn(0),
@@ -136,14 +154,15 @@ pub(crate) fn load(bytes: &[u8], expected: (u128, ShardId, u64)) -> Result<Loade
     let mut order = PieceOrder::default();
     while !r.is_empty() {
         let (kind, payload) = next_piece(&mut r).map_err(corrupt)?;
-        let kind = PieceKind::from_code(kind).ok_or("the checkpoint was written by a newer version of Millrace")?;
+        let kind = PieceKind::from_code(kind)
+            .ok_or(LoadError::Foreign("the checkpoint was written by a newer version of Millrace"))?;
         order.accept(kind).map_err(corrupt)?;
         if kind == PieceKind::Header && CheckpointHeader::decode(payload).map_err(corrupt)?.identity != expected {
-            return Err("the checkpoint belongs to another data directory or shard".into());
+            return Err(LoadError::Foreign("the checkpoint belongs to another data directory or shard"));
         }
         loaded.add_piece(kind, payload).map_err(corrupt)?;
     }
-    if order.has_ended() { Ok(loaded) } else { Err("the checkpoint is truncated".into()) }
+    if order.has_ended() { Ok(loaded) } else { Err(LoadError::Damaged("the checkpoint is truncated")) }
 }
 
 /// Returns the replay start of the checkpoint that begins with `head`. Of two checkpoints, the newer has the later

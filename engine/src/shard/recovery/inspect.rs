@@ -9,7 +9,9 @@ use replication::membership::MemberState;
 use crate::format::FORMAT;
 use crate::format::codec::Writer;
 use crate::format::extent::{ExtentHeader, verify_frames};
-use crate::log::recovery::{CheckpointCopy, LogImage, is_segment_of};
+use crate::format::segment::SegmentHeader;
+use crate::log::recovery::segment_damage::SegmentCondition;
+use crate::log::recovery::{CheckpointCopy, LogImage};
 use crate::log::{BLOCK_BYTES, Geometry, Lsn, SegmentNo};
 use crate::shard::Shard;
 use crate::shard::config::{RecoveryError, ShardConfig, segment_header};
@@ -229,7 +231,8 @@ pub fn inspect(config: &ShardConfig, image: &dyn LogImage) -> ShardReport {
 
 fn inspect_segment(config: &ShardConfig, image: &dyn LogImage, segment: SegmentNo) -> SegmentReport {
     let geometry = Geometry { segment_bytes: config.segment_bytes };
-    let format = is_segment_of(image, segment, &segment_header(config)).then_some(FORMAT);
+    let condition = SegmentCondition::of(image, &SegmentHeader { segment, ..segment_header(config) });
+    let format = (condition == SegmentCondition::Intact).then_some(FORMAT);
     let bytes = image.bytes(segment);
     let mut extents = Vec::new();
     if !geometry.is_addressable(segment) {

@@ -3,18 +3,21 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use bytes::Bytes;
 use model::GroupId;
 use model::config::MeteredClass;
 use model::planted_bugs::planted;
-use table::{FileId, Manifest, ManifestEdit, Table, TableId, TableInfo, TableSet};
+use table::{FileId, Manifest, ManifestEdit, Table, TableDecodeError, TableId, TableInfo, TableSet};
 
 use crate::format::checkpoint::{DeletionTimes, TieredSegments};
-use crate::log::recovery::{CheckpointCopy, LogImage, has_corrupt_header, is_segment_of, resume, scan};
+use crate::format::segment::SegmentHeader;
+use crate::log::recovery::segment_damage::{SegmentCondition, find_hidden_extent};
+use crate::log::recovery::{CheckpointCopy, LogImage, resume, scan};
 use crate::log::segments::SegmentManager;
 use crate::log::writer::{LogEnd, LogWriter};
 use crate::log::{Geometry, Lsn, SegmentNo};
 use crate::shard::checkpoint::Checkpointer;
-use crate::shard::checkpoint::load::{LoadedCheckpoint, load, replay_end};
+use crate::shard::checkpoint::load::{LoadError, LoadedCheckpoint, load, replay_end};
 use crate::shard::config::{GROUPS_MAX, RecoveryError, ShardConfig, segment_header};
 use crate::shard::context::Context;
 use crate::shard::erasure::ErasureState;
@@ -66,8 +69,12 @@ pub struct RecoverySummary {
     /// The checkpoint copy that was used, if the two copies differ. The driver must rewrite or remove the other copy
     /// before it starts the shard, because that copy may refer to parts of the log that are about to be reused.
     pub checkpoint_repair_source: Option<CheckpointCopy>,
-    /// A one-line description of the defect in the other checkpoint copy, if that copy should have been used.
+    /// A one-line description of the defect in the other checkpoint copy, if that copy is corrupt.
     pub checkpoint_corruption: Option<String>,
+    /// The segments whose header is corrupt or whose size is wrong, each with its correct header. The driver must
+    /// restore both before it starts the shard. Records in a missing part then fail their checksums, and are repaired
+    /// like any others.
+    pub damaged_segments: Vec<(SegmentNo, Bytes)>,
     /// A replacement table list, if some tables referred to the discarded part of the log. The driver must install it
     /// before anything is written.
     pub new_table_list: Option<Vec<u8>>,
@@ -112,23 +119,24 @@ impl Shard {
     ) -> Result<(Self, RecoverySummary), RecoveryError> {
         let geometry = Geometry { segment_bytes: config.segment_bytes };
         let header = segment_header(&config);
-        let mut segments: BTreeSet<SegmentNo> = image.segments().into_iter().collect();
-        let named = segments.clone();
-        segments.retain(|segment| is_segment_of(image, *segment, &header));
+        let header_of = |segment| SegmentHeader { segment, ..header };
+        let examine = |segment| (segment, SegmentCondition::of(image, &header_of(segment)));
+        let conditions: BTreeMap<_, _> = image.segments().into_iter().map(examine).collect();
+        let is_foreign = |segment: &SegmentNo| match conditions.get(segment) {
+            Some(SegmentCondition::Foreign) => true,
+            Some(SegmentCondition::Damaged) => planted!(false, DamagedSegmentRefused => true),
+            Some(SegmentCondition::Intact) | None => false,
+        };
+        let segments: BTreeSet<_> = conditions.keys().copied().filter(|segment| !is_foreign(segment)).collect();
         let CheckpointLoad { mut loaded, used, checkpoint_corruption } = load_checkpoint(&config, image, &segments)?;
         let (from, durable_lsn) =
             loaded.as_ref().map_or_else(|| (first_extent(geometry), Lsn(0)), |l| (l.replay, l.durable_lsn));
-        // The checkpoint shows that these segments belong to the log, and their records have checksums of their own.
-        let is_checkpointed =
-            |segment| has_corrupt_header(image, geometry, segment) && geometry.start(segment) < from.end;
-        segments.extend(named.iter().copied().filter(|segment| is_checkpointed(*segment)));
         let (listed_to, listed) = loaded
             .as_mut()
             .map_or_else(|| (SegmentNo(0), BTreeMap::new()), |l| (l.cold.last, std::mem::take(&mut l.cold.rows)));
         let set = manifest_override
             .map_or_else(|| listed_tables(&config, image), Ok)
-            .and_then(|manifest| open_tables(&config, image, manifest, &listed))
-            .map_err(|error| RecoveryError { is_index_corrupt: true, ..error })?;
+            .and_then(|manifest| open_tables(&config, image, manifest, &listed, &segments))?;
         let last_file = set.manifest().tables().last().map_or(SegmentNo(0), |table| SegmentNo(table.last_file.0));
         let indexed_through = listed_to.max(last_file);
         // A table that was built during the checkpoint has the index entries that the later stream rows lack.
@@ -149,8 +157,8 @@ impl Shard {
         }
         if (needs_later_tables || !evicted.is_empty()) && image.tables().is_none() {
             // The driver would delete the tables, which are the only index of these records.
-            let error = config.fatal_error("the table list is missing, although the checkpoint shows that one existed");
-            return Err(RecoveryError { is_index_corrupt: true, ..error });
+            let problem = "the table list is missing, although the checkpoint shows that one existed";
+            return Err(config.unusable_log_error(problem));
         }
         let mut replayer = Replayer::new(&config, geometry, indexed_through, loaded);
         if config.has_tier {
@@ -173,7 +181,18 @@ impl Shard {
                 replayer.replay_extent(&extent);
             });
             let corruption = match scanned {
-                Ok(end) => break end,
+                // The files of a storage class are a cache, which its journal has just filled.
+                Ok(end) if config.class_group().is_some() => break end,
+                Ok(end) => match find_hidden_extent(image, &header, end.log.end) {
+                    None => break end,
+                    // The rest is a prefix of the log, like an old copy, and silent replicas can do without its end.
+                    Some(hidden) if config.membership.has_peers && replayer.are_all_silent() => {
+                        discarded.get_or_insert_with(|| format!("shard {}: {hidden}", config.shard.0));
+                        break end;
+                    }
+                    Some(hidden) if config.membership.has_peers => return Err(config.truncatable_error(hidden)),
+                    Some(hidden) => hidden,
+                },
                 Err(corruption) => corruption,
             };
             if !config.membership.has_peers {
@@ -189,7 +208,9 @@ impl Shard {
                 break end;
             }
             // If the log continues after the corruption, other replicas have the corrupt entries.
-            let Some(next) = resume(image, geometry, &corruption) else { return Err(config.fatal_error(corruption)) };
+            let Some(next) = resume(image, geometry, &corruption) else {
+                return Err(config.unusable_log_error(corruption));
+            };
             if !replayer.are_all_silent() {
                 return Err(config.truncatable_error(corruption));
             }
@@ -223,21 +244,20 @@ impl Shard {
         if let Some(contradiction) = replayer.inconsistency.take() {
             return Err(config.fatal_error(contradiction));
         }
-        // A segment file is named only after its header is written. A missing header where the log may continue is
-        // therefore corruption.
+        // Another segment's file has replaced one in which the log may continue.
         let last = geometry.segment(Lsn(end.log.end.0.saturating_sub(1)));
-        let corrupt = [last, SegmentNo(last.0 + 1)].into_iter().find(|s| named.contains(s) && !segments.contains(s));
+        let corrupt = [last, SegmentNo(last.0 + 1)].into_iter().find(is_foreign);
         if let Some(SegmentNo(no)) = corrupt.filter(|_| !config.accept_data_loss) {
             let problem =
                 format!("segment {no:016x}.seg does not begin with a valid header, and the log may continue in it");
-            // A cluster node skips only corrupt extents, so a new epoch would not help.
+            // The files may only have been mixed up, which the operator can undo without any loss.
             let has_peers = config.membership.has_peers;
             return Err(if has_peers { config.fatal_error(problem) } else { config.truncatable_error(problem) });
         }
         // A segment gets its table only after a later extent is durable.
         let end_segment = geometry.segment(end.log.end);
         if end_segment <= indexed_through && indexed_through > SegmentNo(0) {
-            return Err(config.fatal_error(format_args!(
+            return Err(config.unusable_log_error(format_args!(
                 "the log ends in segment {:016x}.seg, but the tables show that it continued past {:016x}.seg: \
                  the later part is corrupt or missing",
                 end_segment.0, indexed_through.0
@@ -267,7 +287,10 @@ impl Shard {
             }
             deleted_bytes
         });
+        let is_damaged = |segment: &SegmentNo| conditions[segment] == SegmentCondition::Damaged;
+        let damaged = segments.iter().copied().filter(is_damaged).filter(|segment| space.has_file(*segment));
         let recovered = RecoverySummary {
+            damaged_segments: damaged.map(|segment| (segment, header_of(segment).encode())).collect(),
             replayed_bytes: end.bytes,
             extents_count: end.extents_count,
             torn_count: end.torn_count,
@@ -290,8 +313,11 @@ impl Shard {
         if has_skipped_corruption {
             indexer.record_discard(replay_from);
         }
+        let mut cx = Context::new(config);
+        cx.stats.repaired_files_total =
+            recovered.damaged_segments.len() as u64 + u64::from(recovered.checkpoint_corruption.is_some());
         let shard = Self {
-            log: Log::new(&config, writer, space, deleted_bytes, end.log.end),
+            log: Log::new(&cx.config, writer, space, deleted_bytes, end.log.end),
             dispatcher: Dispatcher {
                 tier: Tier::new(&state, SegmentNo(through)),
                 indexer,
@@ -317,7 +343,7 @@ impl Shard {
                 timer: Timer::default(),
             },
             groups: state,
-            cx: Context::new(config),
+            cx,
         };
         Ok((shard, recovered))
     }
@@ -351,7 +377,9 @@ fn load_checkpoint(
         let Some(bytes) = image.checkpoint(copy) else { continue };
         match load(bytes, expected) {
             Ok(loaded) => {
-                let checkpoint_corruption = checkpoint_corruption.map(|problem| {
+                let other = image.checkpoint(copy.other()).filter(|other| *other != bytes);
+                let verify_other = || planted!(load(other?, expected).err(), SecondCheckpointUnverified => None);
+                let checkpoint_corruption = checkpoint_corruption.or_else(verify_other).map(|problem| {
                     format!("shard {shard}: {problem}; recovered from the {} copy and rewrote the other", copy.name())
                 });
                 let loaded = planted!(Some(loaded), CheckpointGenerationsMixed =>
@@ -361,16 +389,18 @@ fn load_checkpoint(
                 });
                 return Ok(CheckpointLoad { loaded, used: Some(copy), checkpoint_corruption });
             }
-            Err(problem) => drop(checkpoint_corruption.get_or_insert(problem)),
+            Err(problem) => checkpoint_corruption = checkpoint_corruption.or(Some(problem)),
         }
     }
-    if let Some(problem) = checkpoint_corruption {
-        return Err(config.fatal_error(problem));
+    match checkpoint_corruption {
+        Some(LoadError::Damaged(problem)) => return Err(config.unusable_log_error(problem)),
+        Some(LoadError::Foreign(problem)) => return Err(config.fatal_error(problem)),
+        None => {}
     }
     // Without a checkpoint, the log must start at its first segment.
     match segments.first() {
         None | Some(SegmentNo(1)) => Ok(CheckpointLoad::default()),
-        Some(first) => Err(config.fatal_error(format_args!(
+        Some(first) => Err(config.unusable_log_error(format_args!(
             "the checkpoint is missing and the log begins with segment {:016x}.seg",
             first.0
         ))),
@@ -379,7 +409,7 @@ fn load_checkpoint(
 
 fn listed_tables(config: &ShardConfig, image: &dyn LogImage) -> Result<Manifest, RecoveryError> {
     let Some(bytes) = image.tables() else { return Ok(Manifest::default()) };
-    Manifest::decode(bytes).map_err(|unreadable| config.fatal_error(format_args!("tables: {unreadable}")))
+    Manifest::decode(bytes).map_err(|unreadable| config.unusable_log_error(format_args!("tables: {unreadable}")))
 }
 
 /// Returns the table list without the tables of `segment` and later, for a log that is truncated in `segment`. Those
@@ -392,27 +422,35 @@ fn tables_before(manifest: &Manifest, segment: SegmentNo) -> Option<Manifest> {
     manifest.with_edit(&edit).ok().filter(|_| is_apart)
 }
 
-/// Opens the listed tables and checks that they cover every segment that the checkpoint lists as indexed.
+/// Opens the listed tables and checks that they cover every segment that the checkpoint lists as indexed. The
+/// running shard rebuilds a table that cannot be opened.
 fn open_tables(
     config: &ShardConfig,
     image: &dyn LogImage,
     manifest: Manifest,
     listed: &BTreeMap<SegmentNo, u64>,
+    segments: &BTreeSet<SegmentNo>,
 ) -> Result<TableSet, RecoveryError> {
     let covers = |segment: &SegmentNo| manifest.tables().iter().any(|table| table.files().contains(&FileId(segment.0)));
     if let Some(segment) = listed.keys().find(|segment| !covers(segment)) {
-        return Err(config.fatal_error(format_args!(
+        return Err(config.unusable_log_error(format_args!(
             "the table list has no table for segment {:016x}.seg, although the checkpoint shows that one existed",
             segment.0
         )));
     }
-    let open = |info: &TableInfo| {
-        let table = Table::open(image.table_tail(info));
-        table.map_err(|unreadable| config.fatal_error(format_args!("table {:016x}.tbl: {unreadable}", info.id.0)))
+    let open = |info: &TableInfo| match Table::open(image.table_tail(info)) {
+        Ok(table) => Ok(table),
+        Err(TableDecodeError::Corrupt(_)) => {
+            let files = segments.range(SegmentNo(info.first_file.0)..=SegmentNo(info.last_file.0));
+            Ok(Table::without_tail(*info, files.map(|segment| FileId(segment.0))))
+        }
+        Err(newer @ TableDecodeError::UnsupportedVersion(_)) => {
+            Err(config.fatal_error(format_args!("table {:016x}.tbl: {newer}", info.id.0)))
+        }
     };
     let tables = manifest.tables().iter().map(open).collect::<Result<Vec<_>, _>>()?;
     let mut set = TableSet::default();
-    set.install(manifest, tables).map_err(|missing| config.fatal_error(missing))?;
+    set.install(manifest, tables).map_err(|missing| config.unusable_log_error(missing))?;
     Ok(set)
 }
 
@@ -454,7 +492,7 @@ fn retain_entries(
                     tables.record_entry(segment, (group.id, stream.id), entry.local_arrival_s());
                 }
                 if !space.contains(segment) {
-                    return Err(config.fatal_error(format_args!(
+                    return Err(config.unusable_log_error(format_args!(
                         "segment {:016x}.seg is missing or corrupt, but holds records of stream `{}` from \
                          sequence number {}",
                         segment.0, stream.name, entry.first_seq_num
@@ -480,7 +518,7 @@ fn retain_rows(
     let newer = tables.tallies().filter(|(segment, _)| *segment > listed_to);
     for (segment, rows_count) in newer.chain(listed.iter().map(|(segment, rows)| (*segment, *rows))) {
         if !space.contains(segment) {
-            return Err(config.fatal_error(format_args!(
+            return Err(config.unusable_log_error(format_args!(
                 "segment {:016x}.seg is missing or corrupt, but the index tables show that it holds records",
                 segment.0
             )));

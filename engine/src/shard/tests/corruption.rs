@@ -20,18 +20,6 @@ use crate::shard::test_harness::*;
 use crate::shard::*;
 
 #[test]
-fn segment_without_header_is_corruption_where_the_log_may_continue() {
-    let mut rig = Rig::new();
-    rig.request(Op::CreateStream { target: target("s"), spec: spec(), request_key: None });
-    let mut disk = rig.disk;
-    // No later segment refers to it.
-    disk.segments.retain(|segment, _| *segment == SegmentNo(1));
-    disk.segments.get_mut(&SegmentNo(1)).expect("the first")[5] ^= 1;
-    let error = Rig::recover(disk).err().expect("recovery should fail");
-    assert!(error.text.contains("0000000000000001.seg does not begin with a valid header"), "{error}");
-}
-
-#[test]
 fn zeroed_block_in_the_last_segment_is_not_reported_as_a_missing_segment() {
     let mut rig = Rig::new();
     rig.append("s", &[b"0123456789"]);
@@ -236,15 +224,12 @@ fn recovery_uses_the_newest_intact_checkpoint_copy() {
     for at in [0, 9, 30, 200, 300] {
         let (repair_source, corruption) =
             recover_from(flipped(newer, at), newer.clone()).expect("the other copy is intact");
-        assert!(repair_source == second && (corruption.is_some() || at < 60), "{at}: {corruption:?}");
-        assert_eq!(
-            recover_from(newer.clone(), flipped(newer, at)),
-            Ok((first, None)),
-            "the copies have the same length but differ"
-        );
+        assert!(repair_source == second && corruption.is_some(), "{at}: {corruption:?}");
+        let (repair_source, corruption) = recover_from(newer.clone(), flipped(newer, at)).expect("the first is intact");
+        assert!(repair_source == first && corruption.is_some(), "{at}: {corruption:?}");
         let (repair_source, corruption) =
             recover_from(flipped(newer, at), older.clone()).expect("the older copy and its log are intact");
-        assert!(repair_source == second && (corruption.is_some() || at < 60), "{at}: {corruption:?}");
+        assert!(repair_source == second && corruption.is_some(), "{at}: {corruption:?}");
         let error =
             recover_from(flipped(newer, at), flipped(older, at)).expect_err("both copies are corrupt").to_string();
         assert!(error.contains("the checkpoint is corrupt"), "{error}");

@@ -403,13 +403,24 @@ fn a_replica_whose_rows_are_newer_than_its_log_is_no_survivor() {
 }
 
 #[test]
-fn a_corrupt_segment_header_is_fatal_in_a_cluster() {
-    let mut nodes = Nodes::new(&config(), 1);
-    let Rig { disk, shard, .. } = nodes.rig(1);
-    disk.segments.retain(|segment, _| *segment == SegmentNo(1));
-    disk.segments.get_mut(&SegmentNo(1)).expect("the first")[5] ^= 1;
+fn a_node_whose_last_segment_is_truncated_is_silent_until_it_is_refilled() {
+    let mut nodes = Nodes::new(&config(), 3);
+    nodes.move_to(&[1, 2, 3]);
+    assert!(nodes.append(b"kept") && nodes.append(b"truncated"));
+    nodes.run(100);
+    let Rig { disk, shard, .. } = nodes.rig(2);
+    let (segment, offset) = find_body(disk, b"truncated");
+    disk.segments.get_mut(&segment).expect("just found").truncate(offset);
     let Err(error) = Shard::recover(shard.cx.config.clone(), disk) else { panic!("recovery should fail") };
-    assert!(error.text.contains("valid header") && !error.is_skippable, "{error}");
+    assert_eq!(error.remedy(false), Some(crate::shard::Remedy::NewEpoch));
+    shard.cx.config.membership.store.epoch = 5;
+    nodes.sent_counts[1] = 0;
+    nodes.restart(2);
+    nodes.run(2000);
+    assert_eq!(nodes.sent_counts[1], 0);
+    nodes.move_to(&[1, 2, 3]);
+    nodes.run(2000);
+    assert_eq!(nodes.rigs[1].shard.digest(group()), nodes.rigs[0].shard.digest(group()));
 }
 
 #[test]

@@ -24,7 +24,7 @@ use peers::Peers;
 use peers::clock_sync::{PeerClocks, metadata_voters};
 use peers::cluster_file::{ClusterFile, SharedClusterFile};
 use peers::compression::PeerCompression;
-use peers::identity::Identity;
+use peers::identity::{Fingerprint, Identity};
 use peers::incarnation::Incarnations;
 use peers::initial_cluster::{InitialCluster, InitialMember, OriginNode};
 use peers::mtls::PeerCertificates;
@@ -189,6 +189,8 @@ impl ClusterMode {
         let initial_digest = configure_engine(config, &file, known_map.as_ref())?;
         config.membership.election_timeout_us = settings.election_timeout.as_micros();
         let recorded = config.cluster_map.node(me).context("the cluster map does not have this node")?;
+        identity.verify_and_mirror(&settings.data, Fingerprint(recorded.facts.key))?;
+        ClusterFile::repair(&settings.data);
         let is_alone = file.was_always_alone() && file.initial_cluster.origin.is_some();
         let address = own_address.of_member(&recorded.facts.address, is_alone).await;
         PeerCertificates::require_valid_for(&address)?;

@@ -429,6 +429,12 @@ const REPLICATION: &[ShardMetric] = &[
         "Snapshots installed from another node because this replica was behind the retained log.",
         |s| s.snapshots_installed_total,
     ),
+    metric(
+        "millrace_shard_repaired_files_total",
+        Counter,
+        "Corrupt checkpoint copies, and segments with a corrupt header or a wrong size, that the start has repaired.",
+        |s| s.repaired_files_total,
+    ),
     metric("millrace_shard_corrupt_reads_total", Counter, "Reads that found corrupt records on the local disk.", |s| {
         s.corrupt_reads_total + s.corrupt_rewrites_total
     }),
