@@ -217,7 +217,9 @@ fn a_missing_chunk_is_repaired_although_it_has_more_streams_than_the_list_has_ra
     let mut rig = tier::rig();
     rig.no_invariant_checks = true;
     rig.append("s", &[BODY]);
-    neighbours().take(1500).for_each(|name| drop(rig.send(append_op_without_expiry(&name, name.as_bytes()))));
+    for name in neighbours().take(1500) {
+        rig.send(append_op_without_expiry(&name, name.as_bytes()));
+    }
     rig.settle();
     rig.advance_time(30_000);
     repair(&mut rig, MISSING);
