@@ -14,6 +14,7 @@ use model::{GroupId, StreamId};
 use tiering::{ChunkId, OpenChunk};
 
 use super::Cluster;
+use super::node::ShardFiles;
 use crate::violation::{ScenarioViolation, violation};
 
 /// The streams that replicas have had. A stream that only an overwritten entry has created was never deleted.
@@ -150,7 +151,7 @@ impl Cluster {
 
     fn is_chunk_listed(&self, group: GroupId, id: ChunkId) -> bool {
         let leader = self.leader_of(group).map(|node| &self.nodes[node].directory.shards);
-        let is_in = |shards: &Vec<super::node::ShardFiles>| {
+        let is_in = |shards: &Vec<ShardFiles>| {
             shards.iter().any(|files| files.disk.known_chunks.chunks(group).iter().any(|chunk| chunk.id == id))
         };
         leader.is_none_or(is_in)
@@ -181,11 +182,7 @@ impl Deletions {
             let deleted_end = self.end_of(group, stream);
             let has_records = matches!(kind, FrameKind::Batch | FrameKind::Moved) && frame.payload_bytes > 0;
             let end = frame.end_seq_num();
-            let has_deleted = if frame.is_kafka() {
-                end <= deleted_end
-            } else {
-                end <= deleted_end || first_seq_num + 8 < deleted_end
-            };
+            let has_deleted = if frame.is_kafka() { end <= deleted_end } else { first_seq_num < deleted_end };
             if has_records && has_deleted {
                 return Some(format!(
                     "a {kind:?} frame with the records {first_seq_num}..{end} of {stream:?} in {group:?}, whose \

@@ -235,7 +235,7 @@ impl Tier {
     /// Like [`Self::evict_if_uploaded`], for a segment whose corrupt records may be given up.
     pub(crate) fn evict_despite_corruption(&mut self, step: &mut Step<'_>, segment: SegmentNo) {
         if self.has_uploaded(segment) {
-            self.eviction.evict(step, segment);
+            self.eviction.start(step, segment);
         }
     }
 
