@@ -130,9 +130,9 @@ impl JournalLocation {
     }
 }
 
-/// Returns the bundle with the copy of `slot`.
+/// Returns the bundle with the copy of `slot`. The scrubber replaces a corrupt bundle with one that may be shorter.
 pub(super) fn bundle_of(bundles: &[Bundle], slot: Slot) -> Option<Bundle> {
-    bundles.iter().copied().find(|bundle| bundle.contains(slot))
+    bundles.iter().copied().filter(|bundle| bundle.contains(slot)).min()
 }
 
 /// The size of the objects that wait for their copy. Further objects get none, which bounds the memory and the

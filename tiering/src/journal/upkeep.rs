@@ -4,7 +4,7 @@
 //! The jobs run concurrently with commits, so they can store an object that the journal has released meanwhile. The
 //! owner therefore passes their results to [`Journal::finish_upkeep`].
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -88,19 +88,28 @@ impl Journal {
 
 impl JournalLocation {
     async fn scrub_slots(&self, slots: Vec<Slot>, bundles: &[Bundle], upkeep: &mut Upkeep) -> Result<(), TierError> {
-        let copied: BTreeSet<_> = slots.iter().filter_map(|slot| bundle_of(bundles, *slot)).collect();
-        for slot in slots.into_iter().filter(|slot| bundle_of(bundles, *slot).is_none()) {
-            self.scrub_slot(slot, None, upkeep).await;
+        // The last slot of a bundle may be unneeded, so each has the last of its slots that is not.
+        let mut copied = BTreeMap::new();
+        for slot in slots {
+            // A commit without a bundle gets one of its own.
+            match bundle_of(bundles, slot).or(self.needs_copies().then_some(Bundle { first: slot, count: 1 })) {
+                Some(bundle) => drop(copied.insert(bundle, slot)),
+                None => drop(self.scrub_slot(slot, None, upkeep).await),
+            }
         }
-        for bundle in copied {
+        for (bundle, last) in copied {
+            let needed = Bundle { count: last.number - bundle.first.number + 1, ..bundle };
             let copies = self.read_bundle(bundle).await?;
             let mut objects = Vec::new();
-            for (at, slot) in bundle.slots().enumerate() {
+            for (at, slot) in needed.slots().enumerate() {
                 objects.extend(self.scrub_slot(slot, copies.as_ref().map(|all| all[at].clone()), upkeep).await);
             }
-            if copies.is_none() && objects.len() as u64 == bundle.count {
-                upkeep.bundles.push(bundle);
-                repair(&self.home, &self.bundle_name(bundle), Bundle::encode(&objects)).await;
+            if copies.is_none() && objects.len() as u64 == needed.count {
+                upkeep.bundles.push(needed);
+                if needed != bundle {
+                    self.home.delete(&self.bundle_name(bundle)).await?;
+                }
+                repair(&self.home, &self.bundle_name(needed), Bundle::encode(&objects)).await;
             }
         }
         Ok(())

@@ -93,6 +93,16 @@ impl Model {
         (bucket, name, object)
     }
 
+    /// Asserts that each commit of a journal with one bucket has an intact copy.
+    async fn check_copies(&self, context: &str) {
+        let location = &self.journal.location;
+        let bundles = location.list_bundles().await.unwrap();
+        for slot in self.journal.contents.referenced_slots().filter(|_| location.needs_copies()) {
+            let bundle = bundle_of(&bundles, slot).unwrap_or_else(|| panic!("{context}: {slot:?} has no bundle"));
+            assert!(location.read_copy(slot, bundle).await.unwrap().is_some(), "{context}: {bundle:?} is corrupt");
+        }
+    }
+
     async fn reopen(&mut self, context: &str) {
         let nonce = self.rng_state;
         let (journal, dir) = self.buckets.open(nonce).await.unwrap_or_else(|error| panic!("{context}: {error}"));
@@ -117,8 +127,9 @@ async fn one_bad_object_loses_nothing_and_the_scrubber_repairs_it() {
                 model.scrub().await;
             } else {
                 model.scrub().await;
-                assert_eq!(bucket.get_object(&name).await, Ok(object), "{context}");
+                assert!(name.contains("-copy-") || bucket.get_object(&name).await == Ok(object), "{context}");
             }
+            model.check_copies(&context).await;
         }
     }
 }
@@ -133,10 +144,9 @@ async fn no_copy_outlives_its_object() {
                 model.reopen("intact").await;
             }
             let bundles = model.journal.location.list_bundles().await.unwrap();
-            let copied: Vec<_> = bundles.into_iter().flat_map(Bundle::slots).collect();
-            let needed: Vec<_> = model.journal.contents.referenced_slots().collect();
-            assert_eq!(copied[0], needed[0], "seed {seed}");
-            assert!(needed.iter().all(|slot| copied.contains(slot)), "seed {seed}: {copied:?} for {needed:?}");
+            let oldest = bundles.iter().map(|bundle| bundle.first).min();
+            assert_eq!(oldest, model.journal.contents.referenced_slots().next(), "seed {seed}");
+            model.check_copies("intact").await;
         }
     }
 }
