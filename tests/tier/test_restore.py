@@ -230,6 +230,9 @@ def test_a_restore_promises_no_recovery_point_that_is_corrupt_or_whose_catalog_i
     point = "tier/recovery-point"
     with lab.server("lost") as server:
         wait_until(lambda: point in lab.bucket.objects, "a recovery point")
+        first = lab.bucket.objects[point][0].splitlines()[1]
+        raw_http.Account(server.target).create_basin()
+        wait_until(lambda: first not in lab.bucket.objects[point][0].splitlines(), "a second catalog of group 0")
         server.kill()
     intact = dict(lab.bucket.objects)
     text = intact[point][0]
