@@ -5,7 +5,7 @@ import shutil
 
 import pytest
 
-from harness.commands import backups
+from harness.commands import backups, guides
 from harness.protocols import raw_http
 from harness.servers.millrace_cluster import Cluster, RetryingBasin
 from harness.servers.millrace_process import Millrace, wait_until
@@ -151,3 +151,32 @@ def test_the_streams_of_a_recreated_basin_stay_readable(tmp_path, driver):
         wait_until(lambda: names(lost_found) == ["standard/1/.2/chat"], "the stream is set aside")
         assert names(chat_basin(server)) == []
         assert bodies(lost_found.stream("chat-basin@standard/1/.2/chat")) == ["standard"]
+
+
+@pytest.mark.full
+@pytest.mark.guide("guides/restore.md", "Collect streams that have lost their names")
+def test_an_operator_collects_a_compacted_stream_that_outlives_its_former_basin(guide, tmp_path, driver):
+    with Millrace(tmp_path / "data", driver, tier_arguments(tmp_path)) as server:
+        raw_http.Account(server.target).create_basin(name="chat-basin").create_stream(name="chat")
+        copy_directories([server], "", ".copy")
+        basin = chat_basin(server.start())
+        assert basin.stream("chat").send("DELETE").status == 202
+        compaction = {"key_header": "key", "min_dirty_ratio": 0, "min_dirty_bytes": 0}
+        value = {"stream": "chat", "config": {"storage_class": "standard", "compaction": compaction}}
+        wait_until(lambda: basin.send("POST", "/streams", value).status == 201, "the name is free")
+        records = [{"headers": [["key", "a"]], "body": body} for body in ("old", "new")]
+        assert basin.stream("chat").append_records(records).status == 200
+        wait_until(lambda: len(basin.stream("chat").read(seq_num=0).json()["records"]) == 1, "it is compacted", 60)
+        copy_directories([server], ".copy", "")
+        server.arguments = [*server.arguments, "--accept-data-loss"]
+        account = raw_http.Account(server.start().target)
+        lost_found = raw_http.Basin(server.target, LOST_FOUND)
+        wait_until(lambda: names(lost_found) == [SET_ASIDE], "the stream is set aside")
+        assert account.send("DELETE", "/basins/chat-basin").status == 202
+        wait_until(lambda: account.send("GET", "/basins/chat-basin").status == 404, "the former basin is gone")
+
+        environment = {"S2_ACCOUNT_ENDPOINT": server.target, "S2_BASIN_ENDPOINT": server.target}
+        output = guides.shell(guide.script(), tmp_path, {"standard/17/my-basin.3/chat": SET_ASIDE}, environment)
+        assert SET_ASIDE in output
+        assert (tmp_path / "chat.txt").read_text() == "new\n"
+        wait_until(lambda: names(lost_found) == [], "the stream is gone")
