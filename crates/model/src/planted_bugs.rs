@@ -580,7 +580,7 @@ mutations! {
     CorruptTableKept, "corrupt-table-kept", "engine/src/shard/index/tables/rebuild.rs", "A corrupt index table is never rebuilt";
     CorruptTableFreesSegments, "corrupt-table-frees-segments", "engine/src/shard/index/tables/liveness.rs", "The segments of a corrupt index table count as empty";
     CleanerKeepsJoinedRecords, "cleaner-keeps-joined-records", "engine/src/shard/index/cleaner/erasure.rs", "The cleaner copies a frame with its trimmed records until all of them are trimmed";
-    RewriteKeepsTrimmedRecords, "rewrite-keeps-trimmed-records", "engine/src/read/chunk_writer.rs", "The rewrite of a chunk keeps a frame with its trimmed records until all of them are trimmed";
+    RewriteKeepsTrimmedRecords, "rewrite-keeps-trimmed-records", "engine/src/read/chunk_pieces.rs", "The rewrite of a chunk keeps a frame with its trimmed records until all of them are trimmed";
     FollowersSkipErasure, "followers-skip-erasure", "engine/src/shard/dispatch/storage/erasure.rs", "A shard erases its disk only while it leads all of its groups";
     CorruptionStopsErasure, "corruption-stops-erasure", "engine/src/shard/dispatch/storage/erasure.rs", "A record without an intact copy keeps the deleted data of its segment indefinitely";
     EvictionSkipsVerification, "eviction-skips-verification", "engine/src/shard/tier/eviction.rs", "A segment is evicted without a verification of its chunks";

@@ -79,9 +79,14 @@ impl<F: FnMut(&mut Rig, &SnapshotMessage)> BackupIo for Source<'_, F> {
             return Ok(None);
         }
         (self.interfere)(self.rig, &request.message);
+        let tier_reads_total = self.rig.shard.stats().tier_reads_total;
         let token = self.rig.send(Op::Backup(Box::new(request)));
         loop {
             self.rig.settle();
+            // The rig's own outage fails only writes.
+            if self.rig.is_tier_down && self.rig.shard.stats().tier_reads_total > tier_reads_total {
+                return Ok(None);
+            }
             match self.rig.replies.remove(&token) {
                 Some(Reply::Backup(response)) => return Ok(Some(BackupMessage::decode(&response.encode().into())?)),
                 Some(Reply::Failed(Failure::Unavailable(_))) => return Ok(None),

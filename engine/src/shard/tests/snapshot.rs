@@ -13,6 +13,7 @@ use super::indivisible::{assert_frames, frames_read, mixed_frames, read_locally,
 use crate::event::{Append, Event, Op, PeerMessage, Read, ReadLimits, ReadStart, Reply, ReplyTo, Target};
 use crate::format::catalog;
 use crate::format::peer::SnapshotMessage;
+use crate::read::raw_frames::without_records_below;
 use crate::shard::groups::lookup::StreamRef;
 use crate::shard::test_harness::{
     Rig, append_op, basin, batch, command, config, find_body, membership, records_of, spec,
@@ -592,14 +593,17 @@ fn trim(pair: &mut Pair, target: &Target, up_to: u64) {
 
 #[test]
 #[ignore = "slow"]
-fn a_snapshot_keeps_indivisible_frames_whole_when_the_trim_point_is_inside_one() {
+fn a_snapshot_cuts_only_trimmed_s2_records_from_an_indivisible_frame() {
     for trim_point in [0, 1500, 3700, 1 << 31] {
         let (mut pair, target) = pair_with_indivisible_frames();
         trim(&mut pair, &target, trim_point);
         pair.append_unseen(50);
         pair.catch_up(1500, |_| {});
-        let frames = mixed_frames();
+        let mut frames = mixed_frames();
         let at = frames.partition_point(|(header, _)| header.end_seq_num() <= trim_point);
+        if let Some(rest) = without_records_below(&frames[at].0, &frames[at].1, trim_point) {
+            frames[at] = rest;
+        }
         assert_frames(&frames[at..], 0, |next| read_locally(&mut pair.learner, frames_read(&target, next)));
         assert_eq!(read_locally(&mut pair.learner, frames_read(&target, 0)).frames.from_seq_num, trim_point);
         let learner = &pair.learner.shard;
