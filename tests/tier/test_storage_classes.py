@@ -268,6 +268,29 @@ def test_class_with_a_corrupt_or_lost_journal_is_rebuilt_from_the_tier(server, t
 
 
 @pytest.mark.full
+def test_a_class_survives_bad_objects_and_a_scrub_repairs_its_journal(server, tmp_path):
+    bucket = tmp_path / "bucket"
+    stream = basin_of(server, "standard").create_stream()
+    assert stream.append("sole record").status == 200
+    holders = lambda pattern: [path for path in bucket.glob(pattern) if b"sole record" in path.read_bytes()]
+    wait_until(lambda: holders("journal/standard/files/*-copy-*-????????"), "the commit has its second copy")
+    server.kill()
+    (commit,) = holders("journal/standard/*-*")
+    for path in (commit, bucket / "journal/standard/begun", bucket / "place"):
+        path.unlink()
+    owner = bucket / "owner/00000001"
+    owner.write_bytes(b"!" + owner.read_bytes()[1:])
+    stream = reopen(stream, server.start())
+    assert bodies(stream) == ["sole record"]
+
+    copy = wait_until(lambda: next(bucket.glob("journal/standard/files/*.copy"), None), "a whole file", 60)
+    copy.write_bytes(b"corrupt")
+    scrub = [millrace_process.binary(), "cluster", "scrub", "--wait", "--endpoint", server.target]
+    subprocess.run(scrub, check=True, capture_output=True, timeout=60)
+    wait_until(lambda: not copy.exists() or copy.read_bytes() != b"corrupt", "the copy is repaired or replaced")
+
+
+@pytest.mark.full
 def test_bucket_faults_lose_no_journal_record(tmp_path):
     s3 = S3(millrace_process.free_port())
     server = Millrace(tmp_path / "data", DRIVER, [*SMALL, "--tier", f"s3://{BUCKET}/p", "--tier-flush", "1s"])

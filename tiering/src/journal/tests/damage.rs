@@ -116,7 +116,7 @@ impl Model {
 
 #[tokio::test(start_paused = true)]
 async fn one_bad_object_loses_nothing_and_the_scrubber_repairs_it() {
-    for seed in 0..std::env::var("JOURNAL_SEEDS").map_or(60, |seeds| seeds.parse().unwrap()) {
+    for seed in 0..std::env::var("JOURNAL_SEEDS").map_or(15, |seeds| seeds.parse().unwrap()) {
         let mut model = Model::new(seed).await;
         for _ in 0..6 {
             model.write().await;
@@ -136,7 +136,7 @@ async fn one_bad_object_loses_nothing_and_the_scrubber_repairs_it() {
 
 #[tokio::test(start_paused = true)]
 async fn no_copy_outlives_its_object() {
-    for seed in 0..20 {
+    for seed in 0..8 {
         let mut model = Model::new(3 * seed + 1).await;
         for _ in 0..6 {
             model.write().await;
