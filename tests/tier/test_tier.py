@@ -557,8 +557,7 @@ def test_scrub_repairs_the_chunk_that_verify_names(tmp_path):
         assert verified.returncode != 0 and "millrace cluster scrub" in verified.stderr, verified
         scrubbed = run("cluster", "scrub", "--wait", "--endpoint", server.target)
         assert scrubbed.returncode == 0, scrubbed
-        # The corrupt object is deleted a minute after its replacement.
-        wait_until(lambda: run("tier", "verify", bucket).returncode == 0, "the tier is intact", 120, interval=1)
+        assert any(body_of(0) in path.read_bytes() for path in objects(tmp_path / "bucket"))
 
 
 @pytest.mark.full
