@@ -116,6 +116,8 @@ pub struct ShardStats {
     pub tier_corrupt_reads_total: u64,
     /// The listed ranges of corrupt records that are not repaired.
     pub unrepaired_ranges_count: u64,
+    /// Corrupt or missing chunks whose repair has not ended. Their ranges may not be listed yet.
+    pub unrepaired_chunks_count: u64,
     /// Bytes of segments and tables that the scrubber has read.
     pub scrubbed_bytes_total: u64,
     /// The progress of the scrubber.

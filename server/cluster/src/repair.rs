@@ -67,7 +67,9 @@ pub(crate) async fn scrub_locally(worker: &Worker, starts: bool) -> CallResult<S
         verified_ms: shards().map(|stats| stats.scrub.verified_ms).min().unwrap_or(0),
         is_running: all().any(|stats| stats.scrub.started_ms != 0),
         remaining_bytes: all().map(|stats| stats.scrub.remaining_bytes).sum(),
-        unrepaired_count: all().map(|stats| stats.unrepaired_ranges_count + stats.tables_corrupt_count).sum(),
+        unrepaired_count: all()
+            .map(|it| it.unrepaired_ranges_count + it.unrepaired_chunks_count + it.tables_corrupt_count)
+            .sum(),
     })
 }
 

@@ -89,6 +89,7 @@ impl Shard {
             table_cache_bytes: indexer.tables().cache.bytes() as u64,
             tables_count: indexer.tables().tables_count() as u64,
             tables_corrupt_count: indexer.tables().corrupt_count() as u64,
+            unrepaired_chunks_count: self.dispatcher.repairs.chunks.repairable_count(),
             unrepaired_ranges_count: self.dispatcher.repairs.unrepaired_count(),
             scrub: self.dispatcher.scrubber.status(&self.cx.config),
             scrub_state_version: self.dispatcher.scrubber.version()

@@ -80,6 +80,11 @@ impl ChunkReports {
         self.reports.get(&key).is_some_and(|report| report.progress == Progress::Pending)
     }
 
+    /// Returns the number of chunks whose repair may yet add records to the tier.
+    pub(crate) fn repairable_count(&self) -> u64 {
+        self.reports.values().filter(|report| report.progress != Progress::Exhausted).count() as u64
+    }
+
     pub(crate) const fn kept(&self) -> &BTreeSet<SegmentNo> {
         &self.kept
     }

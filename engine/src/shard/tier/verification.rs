@@ -165,7 +165,7 @@ impl Verifier {
         if self.round.is_some() {
             return self.advance_round(step);
         }
-        if self.in_flight.is_empty() {
+        if self.in_flight.is_empty() && self.is_scrubbing() {
             match self.scrubbed.next(step, |_| true) {
                 Some((group, chunk)) => self.start_job(step, group, chunk, Requester::Scrubber),
                 None => self.poll_at_us = Some(now_us),

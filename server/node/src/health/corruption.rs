@@ -42,6 +42,13 @@ pub(super) fn conditions(node: &Node) -> Vec<String> {
         let others = pluralize(lines.drain(NAMED_RANGES_MAX..).count() as u64, "further range");
         lines.push(format!("the log of this node names {others} of corrupt records"));
     }
+    let chunks_count: u64 = node.stats().iter().map(|stats| stats.unrepaired_chunks_count).sum();
+    if lines.is_empty() && chunks_count > 0 {
+        lines.push(format!(
+            "corrupt data in {} of the tier is being repaired. If this lasts, see {GUIDE}",
+            pluralize(chunks_count, "chunk")
+        ));
+    }
     let tables_count: u64 = node.stats().iter().map(|stats| stats.tables_corrupt_count).sum();
     if tables_count > 0 {
         lines.push(format!(
