@@ -52,6 +52,17 @@ class Ledger:
         deployment.wait(lambda: stream.send("PUT", value=config).status in (200, 201, 204), f"`{name}` is created")
         self.streams.setdefault(name, Stream())
 
+    def create_idle(self, deployment: Deployment, names: list[str]) -> None:
+        """Creates many empty streams with one request."""
+        self.streams |= {name: Stream() for name in names}
+        entries = [{"id": at, "basin": BASIN, "stream": name, "locate": {}} for at, name in enumerate(names)]
+
+        def attempt() -> bool:
+            raw_http.Account(deployment.entrance.target).send("POST", "/appends", {"entries": entries})
+            return self.lists_idle_streams(deployment)
+
+        deployment.wait(attempt, "the idle streams are created")
+
     def append(self, deployment: Deployment, names: list[str], rng: random.Random) -> None:
         """Appends a few records to each stream. A retry has new records, so that none can be stored twice."""
         waiting = set(names)

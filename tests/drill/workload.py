@@ -27,8 +27,7 @@ def build_template(deployment: Deployment, rng: random.Random) -> Ledger:
     deployment.wait(lambda: deployment.basin().send("PUT", f"/basins/{BASIN}", basin).status < 300, "a basin")
     for name in CLASSES:
         ledger.create(deployment, name, name)
-    for name in IDLE:
-        ledger.create(deployment, name)
+    ledger.create_idle(deployment, IDLE)
     ledger.append(deployment, [*ARCHIVES, *USERS[:20], *CLASSES], rng)
     evicted = set(deployment.segments())
     while evicted & set(deployment.segments()):
