@@ -165,7 +165,9 @@ fn uploaded_records_count_as_unrepaired_if_the_tier_has_lost_them() {
     rig.disk.tier = Rig::new().disk.tier;
     assert!(matches!(rig.read("s", ReadStart::SeqNum(0)), Reply::Failed(Failure::Corrupt(_))));
     rig.advance_time(30_000);
-    assert_eq!(states(&rig), [RepairState::NoCopy]);
+    let ranges = rig.shard.corrupt_ranges();
+    let found: Vec<_> = ranges.iter().map(|range| (range.stream.as_str(), range.state)).collect();
+    assert_eq!(found, [("s", RepairState::NoCopy), ("other", RepairState::Repaired)]);
     assert!(rig.shard.log.segments().is_local(SegmentNo(1)), "the corrupt bytes are kept");
 }
 

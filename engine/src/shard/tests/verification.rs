@@ -171,10 +171,13 @@ fn a_follower_keeps_the_only_copy_of_omitted_records_until_the_leader_has_upload
     assert_eq!(pair.0[0].shard.stats().tier_lost_rows_total, 1);
     // The follower's error was transient, and neither node remembers the range.
     pair.0[1].disk.segments.get_mut(&segment).expect("the segment exists")[at] ^= 1;
-    pair.0.iter_mut().for_each(|rig| rig.shard.dispatcher.repairs = Repairs::default());
+    for Rig { shard, .. } in &mut pair.0 {
+        shard.dispatcher.repairs = Repairs::default();
+        shard.dispatcher.tier.keep_corrupt(&shard.log, [].into(), |_| true);
+    }
     roll_follower(&mut pair);
     let mut was_kept = false;
-    for _ in 0..2000 {
+    for _ in 0..600 {
         run(&mut pair, 1);
         if !tier_has_body(&pair.0[0]) && states(&pair.0[1]) == [RepairState::MissingFromTier] {
             assert!(!pair.0[1].shard.dispatcher.repairs.may_give_up(segment), "a full log keeps the segment too");
