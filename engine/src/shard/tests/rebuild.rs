@@ -53,6 +53,7 @@ fn assert_is_rebuilt(rig: &mut Rig) {
     assert_eq!(bodies(rig, 0), BODIES);
     assert_eq!(rig.read_all("bulk", 0).len(), 9);
     let mut restarted = Rig::recover_with(rig.shard.cx.config.clone(), rig.disk.clone()).expect("intact").0;
+    assert_eq!(restarted.shard.stats().tables_corrupt_count, 0);
     assert_eq!(bodies(&mut restarted, 0), BODIES);
     assert_eq!(restarted.shard.stats().corrupt_reads_total, 0);
 }

@@ -113,12 +113,9 @@ fn a_corrupt_segment_is_evicted_after_its_chunks_are_verified() {
 }
 
 #[test]
-fn a_pass_replaces_corrupt_tables_and_checkpoints_before_a_restart_needs_them() {
-    let corruptions: [fn(&mut MemoryDisk) -> Option<&mut u8>; 3] = [
-        |disk| disk.tables.values_mut().next()?.last_mut(),
-        |disk| disk.list.as_mut()?.get_mut(9),
-        |disk| disk.checkpoint.as_mut()?.get_mut(40),
-    ];
+fn a_pass_replaces_a_corrupt_table_list_and_checkpoint_before_a_restart_needs_them() {
+    let corruptions: [fn(&mut MemoryDisk) -> Option<&mut u8>; 2] =
+        [|disk| disk.list.as_mut()?.get_mut(9), |disk| disk.checkpoint.as_mut()?.get_mut(40)];
     for (number, corrupt) in corruptions.into_iter().enumerate() {
         let mut rig = rig_with_a_table(uncached());
         rig.advance_time(600_000);
