@@ -35,7 +35,7 @@ def test_a_server_rebuilds_a_table_that_was_damaged_while_it_was_stopped(tmp_pat
         assert all(stream.append(stream.name).status == 200 for stream in streams)
         filler = basin.create_stream(name="filler")
         assert all(filler.append("x" * 900_000).status == 200 for _ in range(24))
-        wait_until(lambda: server.metric("millrace_shard_tables") == 1, "the first segment has a table")
+        wait_until(lambda: server.metric("millrace_shard_tables{") == 1, "the first segment has a table")
 
         def has_its_record(name):
             response = raw_http.Basin(server.target, basin.name).stream(name).read(seq_num=0)
