@@ -74,7 +74,7 @@ def server_with_data(serve):
         (lambda data: shutil.rmtree(data / "log" / "01"), "directory log/01 is missing"),
         (lambda data: [path.unlink() for path in (data / "log" / "00").iterdir()], "log/00 has no segment"),
         (remove_segments, "log/01 has no segment"),
-        (truncate_segment, "0000000000000001.seg"),
+        (truncate_segment, "has 8192 bytes, but should have 16777216"),
         (flip_a_byte_of_the_superblock, "millrace.toml is corrupt"),
         (remove_superblock, "millrace.toml is missing"),
         (remove_superblock_and_log, "millrace.toml is missing"),
@@ -102,7 +102,11 @@ def test_missing_or_corrupt_files_prevent_startup(serve, corrupt, message):
     inspected = subprocess.run(
         [millrace_process.binary(), "inspect", server.data], capture_output=True, text=True, timeout=60
     )
-    assert inspected.returncode == EXIT_CORRUPT and message in inspected.stderr, inspected
+    if corrupt is truncate_segment:
+        # The command can still describe this directory, and reports the result of its recovery.
+        assert inspected.returncode == 1 and message in inspected.stdout, inspected
+    else:
+        assert inspected.returncode == EXIT_CORRUPT and message in inspected.stderr, inspected
     assert sorted(path.relative_to(server.data) for path in server.data.rglob("*")) == before, (
         "the directory was modified"
     )

@@ -209,7 +209,9 @@ fn faults(rng: &mut Rng, wanted: &[Fault]) -> BTreeMap<Fault, u64> {
     let mut faults = BTreeMap::new();
     // Tier faults are added together with the tier, so that runs without a tier are unaffected.
     for fault in wanted.iter().filter(|fault| **fault != Fault::TierFails) {
-        if rng.percent(80) {
+        // Damage to segment files draws from clones of the generator, so that all seeds keep their existing runs.
+        let is_enabled = if *fault == Fault::CorruptSegmentFile { rng.clone().percent(80) } else { rng.percent(80) };
+        if is_enabled {
             faults.insert(*fault, fault.mean_us() / speedup);
         }
     }

@@ -54,14 +54,22 @@ impl SingleNodeSim {
             if is_common && !chosen.contains(&(fault as u64 % 8)) {
                 continue;
             }
-            let done = self.inject_corruption(node, shard, fault);
-            let Some(undo) = done else { continue };
-            self.coverage.fault(fault, phases);
-            let result = self.check_corruption(node, shard, fault, &undo);
-            revert_corruption(&mut self.nodes[node].shards[usize::from(shard.0)].disk, undo);
-            result.map_err(|v| Violation { message: format!("{} ({})", v.message, fault.name()), ..v })?;
+            // See `profile::faults`.
+            let kept_rng = (fault == Fault::CorruptSegmentFile).then(|| self.rng.clone());
+            self.test_fault(node, shard, fault, phases)?;
+            if let Some(rng) = kept_rng {
+                self.rng = rng;
+            }
         }
         Ok(())
+    }
+
+    fn test_fault(&mut self, node: usize, shard: ShardId, fault: Fault, phases: &[Phase]) -> Result<(), Violation> {
+        let Some(undo) = self.inject_corruption(node, shard, fault) else { return Ok(()) };
+        self.coverage.fault(fault, phases);
+        let result = self.check_corruption(node, shard, fault, &undo);
+        revert_corruption(&mut self.nodes[node].shards[usize::from(shard.0)].disk, undo);
+        result.map_err(|v| Violation { message: format!("{} ({})", v.message, fault.name()), ..v })
     }
 
     /// Corrupts the disk. Returns `None` if it has nothing that this fault can corrupt.
