@@ -39,7 +39,7 @@ def test_a_server_rebuilds_a_table_that_was_damaged_while_it_was_stopped(tmp_pat
 
         def has_its_record(name):
             response = raw_http.Basin(server.target, basin.name).stream(name).read(seq_num=0)
-            if response.status == 503:
+            if response.status == 429:
                 return False
             assert [record["body"] for record in response.json()["records"]] == [name]
             return True

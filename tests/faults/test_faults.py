@@ -154,7 +154,7 @@ def check_read_errors(directory, driver):
             expect(stream.append(*bodies[at : at + 10]).status == 200, "an append fails")
         bad.touch()
         # The error is retryable until the server finds that it cannot rebuild the index table either.
-        wait_until(lambda: stream.read(seq_num=0, count=10).status != 503, "a read fails for good")
+        wait_until(lambda: stream.read(seq_num=0, count=10).status != 429, "a read fails for good")
         response = stream.read(seq_num=0, count=10)
         expect(response.status == 500 and response.code == "storage", f"an unreadable record returned {response}")
         with raw_http.Session.read(stream, seq_num=0, count=700) as session:
