@@ -48,9 +48,9 @@ KINDS = [
     Kind("table-list", Place.NODE, r"log/00/tables"),
     Kind("scrub-progress", Place.NODE, r"log/00/scrub"),
     Kind("class-cache", Place.NODE, r"(standard|express)\.tmp/.*"),
-    Kind("millrace.toml", Place.NODE, r"millrace\.toml"),
-    Kind("cluster.toml", Place.NODE, r"cluster\.toml"),
-    Kind("node.pem", Place.NODE, r"node\.pem"),
+    Kind("millrace.toml", Place.NODE, r"millrace\.toml(\.2)?"),
+    Kind("cluster.toml", Place.NODE, r"cluster\.toml(\.2)?"),
+    Kind("node.pem", Place.NODE, r"node\.pem(\.2)?"),
     Kind("lives.json", Place.NODE, r"lives\.json"),
     Kind("other-file", Place.NODE, None),
     Kind("chunk-header", Place.BUCKET, CHUNK),
@@ -64,9 +64,10 @@ KINDS = [
     Kind("recovery-point", Place.BUCKET, r"recovery-point"),
     Kind("standard-journal", Place.BUCKET, r"journal/standard/\w+-\w+"),
     Kind("express-journal", Place.BUCKET, r"journal/express/\w+-\w+"),
-    Kind("journal-file", Place.BUCKET, r"journal/\w+/files/.*"),
+    Kind("journal-file", Place.BUCKET, r"journal/\w+/files/\w+-\w{16}-\w+"),
     Kind("owner", Place.BUCKET, r"owner/\w+"),
     Kind("other-object", Place.BUCKET, None),
+    Kind("journal-copy", Place.BUCKET, r"journal/\w+/files/.*copy.*"),
 ]
 CHUNK_PARTS = {"chunk-header": "header", "chunk-frames": "frames", "chunk-index": "index"}
 
