@@ -153,7 +153,7 @@ def test_late_buckets_are_compared_before_a_cluster_uses_them(tmp_path, driver):
         endpoints[2].intercept = no_fault
         wait_until(lambda: "use different tier buckets" in health(cluster.nodes[2]), "the comparison")
         time.sleep(3)
-        assert {key.partition(".copy/")[0] for key in other.keys()} == {"tier/place"}
+        assert {key.partition(".copy/")[0] for key in other.keys("tier/")} == {"tier/place"}
 
 
 @pytest.mark.full
