@@ -605,7 +605,7 @@ impl Bucket {
     }
 
     /// Returns the ID of this location, after setting it to `new` if it has none. The ID is stored as an object, so a
-    /// copy of the bucket has the same ID. The name of an empty object repeats it, and repairs a corrupt or missing one.
+    /// copy of the bucket has the same ID. The name of an empty object repeats it, and repairs a bad one.
     ///
     /// # Errors
     ///
