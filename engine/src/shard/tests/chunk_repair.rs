@@ -196,7 +196,6 @@ fn a_merge_reports_its_corrupt_input() {
 #[test]
 fn a_report_keeps_the_local_copy_across_a_restart() {
     let mut rig = uploaded(Compression::None);
-    tier::fill(&mut rig, 2);
     let chunk = apply(&mut rig, PAYLOAD);
     report(&mut rig, &chunk);
     let saved = rig.shard.scrub_state();
