@@ -213,6 +213,12 @@ fn a_report_keeps_the_local_copy_across_a_restart() {
 #[test]
 #[ignore = "slow"]
 fn a_missing_chunk_is_repaired_although_it_has_more_streams_than_the_list_has_ranges() {
+    // The rig completes each read within the step that has started it, so the reads of a pass nest.
+    let thread = std::thread::Builder::new().stack_size(1 << 30).spawn(repair_missing_chunk_of_many_streams);
+    thread.expect("the thread starts").join().expect("the chunk is repaired");
+}
+
+fn repair_missing_chunk_of_many_streams() {
     let mut rig = tier::rig();
     rig.no_invariant_checks = true;
     rig.append("s", &[BODY]);
