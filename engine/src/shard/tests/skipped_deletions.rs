@@ -130,7 +130,9 @@ fn a_chunk_whose_object_belongs_to_another_group_does_not_count_as_dead() {
     rig.no_invariant_checks = true;
     rig.advance_time(30_000);
     assert_eq!(skipped(&rig), (1, Some(SkippedDeletion::UnindexedChunk(GroupId(2), id))));
-    assert!(rig.shard.groups[rig.slot(2)].applied.tiered.chunks.contains(id));
+    let chunks = rig.shard.groups[rig.slot(2)].applied.tiered.chunks.iter();
+    let rows: Vec<_> = chunks.flat_map(|chunk| rig.disk.tier.read_rows(GroupId(2), chunk).expect("intact")).collect();
+    assert!(matches!(rows[..], [row] if row.key.group == GroupId(2)), "the repair has uploaded the record again");
 }
 
 #[test]
