@@ -175,15 +175,16 @@ fn a_follower_keeps_the_only_copy_of_omitted_records_until_the_leader_has_upload
         shard.dispatcher.repairs = Repairs::default();
         shard.dispatcher.tier.keep_corrupt(&shard.log, [].into(), |_| true);
     }
+    pair.0[1].is_tier_down = true;
     roll_follower(&mut pair);
-    let mut was_kept = false;
-    for _ in 0..600 {
-        run(&mut pair, 1);
-        if !tier_has_body(&pair.0[0]) && states(&pair.0[1]) == [RepairState::MissingFromTier] {
-            assert!(!pair.0[1].shard.dispatcher.repairs.may_give_up(segment), "a full log keeps the segment too");
-            was_kept = true;
-        }
-    }
-    assert!(was_kept && tier_has_body(&pair.0[0]), "{}", pair.0[1].shard.debug_state());
-    assert!(!has_first_segment(&pair.0[1]));
+    // The follower can now verify the chunk, but the leader cannot repair it.
+    pair.0[1].is_tier_down = false;
+    pair.0[0].is_tier_down = true;
+    run(&mut pair, 30);
+    assert_eq!(states(&pair.0[1]), [RepairState::MissingFromTier]);
+    assert!(has_first_segment(&pair.0[1]));
+    assert!(!pair.0[1].shard.dispatcher.repairs.may_give_up(segment), "a full log keeps the segment too");
+    pair.0[0].is_tier_down = false;
+    run(&mut pair, 600);
+    assert!(tier_has_body(&pair.0[0]) && !has_first_segment(&pair.0[1]), "{}", pair.0[1].shard.debug_state());
 }
