@@ -30,8 +30,8 @@ mod in_flight;
 mod leases;
 mod liveness;
 mod overwrite;
-#[cfg(feature = "mutations")]
 mod segment_damage;
+#[cfg(feature = "mutations")]
 mod tampering;
 mod tokens;
 
