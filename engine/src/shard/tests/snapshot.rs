@@ -14,6 +14,7 @@ use crate::event::{Append, Event, Op, PeerMessage, Read, ReadLimits, ReadStart, 
 use crate::format::catalog;
 use crate::format::peer::SnapshotMessage;
 use crate::read::raw_frames::without_records_below;
+use crate::read::test_frames::Frame;
 use crate::shard::groups::lookup::StreamRef;
 use crate::shard::test_harness::{
     Rig, append_op, basin, batch, command, config, find_body, membership, records_of, spec,
@@ -584,6 +585,16 @@ fn pair_with_indivisible_frames() -> (Pair, Target) {
     (pair, target)
 }
 
+/// Returns what a replica receives of [`mixed_frames`] after a trim.
+fn frames_after_trim(trim_point: u64) -> Vec<Frame> {
+    let mut frames = mixed_frames();
+    frames.retain(|(header, _)| header.end_seq_num() > trim_point);
+    if let Some(rest) = without_records_below(&frames[0].0, &frames[0].1, trim_point) {
+        frames[0] = rest;
+    }
+    frames
+}
+
 fn trim(pair: &mut Pair, target: &Target, up_to: u64) {
     let shard = &mut pair.leader.shard;
     let StreamRef { slot, id } = shard.groups.require_stream(&shard.cx, target).expect("the stream exists");
@@ -599,12 +610,8 @@ fn a_snapshot_cuts_only_trimmed_s2_records_from_an_indivisible_frame() {
         trim(&mut pair, &target, trim_point);
         pair.append_unseen(50);
         pair.catch_up(1500, |_| {});
-        let mut frames = mixed_frames();
-        let at = frames.partition_point(|(header, _)| header.end_seq_num() <= trim_point);
-        if let Some(rest) = without_records_below(&frames[at].0, &frames[at].1, trim_point) {
-            frames[at] = rest;
-        }
-        assert_frames(&frames[at..], 0, |next| read_locally(&mut pair.learner, frames_read(&target, next)));
+        let frames = frames_after_trim(trim_point);
+        assert_frames(&frames, 0, |next| read_locally(&mut pair.learner, frames_read(&target, next)));
         assert_eq!(read_locally(&mut pair.learner, frames_read(&target, 0)).frames.from_seq_num, trim_point);
         let learner = &pair.learner.shard;
         let stream_ref = learner.groups.require_stream(&learner.cx, &target).expect("the stream exists");
@@ -614,15 +621,18 @@ fn a_snapshot_cuts_only_trimmed_s2_records_from_an_indivisible_frame() {
 }
 
 #[test]
-fn a_snapshot_keeps_a_frame_whole_when_a_trim_reaches_it_during_the_transfer() {
-    let (mut pair, target) = pair_with_indivisible_frames();
-    pair.stall_snapshot(0);
-    (0..50).for_each(|_| pair.tick());
-    trim(&mut pair, &target, 1 << 31);
-    pair.catch_up(2500, |_| {});
-    (0..300).for_each(|_| pair.tick());
-    let frames = mixed_frames();
-    let at = frames.partition_point(|(header, _)| header.end_seq_num() <= 1 << 31);
-    assert_frames(&frames[at..], 0, |next| read_locally(&mut pair.learner, frames_read(&target, next)));
-    pair.assert_replicas_match();
+fn a_trim_during_a_snapshot_keeps_a_kafka_frame_whole_and_cuts_a_sparse_one() {
+    let (within_kafka_frame, within_sparse_frame) = (1500, 1 << 31);
+    for trim_point in [within_kafka_frame, within_sparse_frame] {
+        let (mut pair, target) = pair_with_indivisible_frames();
+        pair.stall_snapshot(0);
+        (0..50).for_each(|_| pair.tick());
+        trim(&mut pair, &target, trim_point);
+        pair.catch_up(2500, |_| {});
+        (0..300).for_each(|_| pair.tick());
+        let frames = frames_after_trim(trim_point);
+        assert_eq!(frames[0].0.first_seq_num, if trim_point == within_kafka_frame { 0 } else { trim_point });
+        assert_frames(&frames, 0, |next| read_locally(&mut pair.learner, frames_read(&target, next)));
+        pair.assert_replicas_match();
+    }
 }
