@@ -89,7 +89,7 @@ pub use crate::driver::datadir::attach::METADATA_LOG_FACTOR;
 pub use crate::driver::datadir::clear::clear_directory;
 pub use crate::driver::datadir::corrupt_logs::{corrupt_logs, set_log_aside};
 pub use crate::driver::datadir::directory::{
-    check_has_no_log, directory_level, init_directory, set_directory_level, set_groups_count,
+    check_has_no_log, directory_level, init_directory, keeps_second_copies, set_directory_level, set_groups_count,
 };
 pub use crate::driver::datadir::inspect::{Inspection, inspect_directory};
 pub use crate::driver::datadir::layout::{DriveEntry, DriveId, Layout, ShardEntry, Target as DriveTarget};
@@ -99,7 +99,7 @@ pub use crate::driver::datadir::manage::{
     DriveListing, DropShards, ListedState, OnMove, RecordedGroups, add_drives, added_drive_capacities, list_drives,
     rebalance_drives, recorded_groups, remove_drive,
 };
-pub use crate::driver::datadir::mirrored::{MirroredFile, keeps_second_copies};
+pub use crate::driver::datadir::mirrored::MirroredFile;
 pub use crate::driver::datadir::restore::{
     RestoreClassError, RestoreTarget, clear_interrupted_restore, preview_restore, restore_class, restore_directory,
 };

@@ -1,6 +1,7 @@
 //! Building blocks of the read path: the tail cache, frame iteration, read limits and waiting readers.
 
 pub mod cache;
+mod chunk_examination;
 pub(crate) mod chunk_pieces;
 pub mod chunk_writer;
 pub mod collect;

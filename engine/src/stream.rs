@@ -22,6 +22,7 @@ pub(crate) mod produce;
 pub mod retention_pace;
 pub(crate) mod size_limit;
 pub mod skipped;
+pub(crate) mod span;
 pub mod state;
 pub mod table;
 pub(crate) mod token_codec;

@@ -18,4 +18,5 @@ pub(crate) mod restore;
 pub(crate) mod restore_backup;
 pub(crate) mod superblock;
 mod survey;
+mod text_file;
 mod version;

@@ -1,16 +1,11 @@
 //! The verification of a whole chunk, for the shards and for `millrace tier verify`.
 
-use std::ops::Range;
-
 use bytes::Bytes;
-use model::{GroupId, StreamId};
+use model::GroupId;
 use tiering::{Chunk, MemoryChunkStore, TierError, chunk_name};
 
 use crate::format::extent::verify_frames_from;
-use crate::log::tier_job::TierDone;
-
-/// The records that an intact chunk lacks, because its upload found no copy of them.
-pub type OmittedRecords = Vec<(StreamId, Range<u64>)>;
+use crate::log::tier_job::{OmittedRecords, TierDone};
 
 /// Verifies all checksums that the reads of a chunk depend on. Compressed pages have none of their own, so this
 /// decompresses them.

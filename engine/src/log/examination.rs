@@ -1,9 +1,4 @@
-//! The tier job that examines a reported chunk: which records it had, which of them are intact, and which are in other
-//! chunks too.
-//!
-//! A missing or truncated object does not name its records. They are those that the group's streams must have in the
-//! tier, and that no other chunk has. The job then reads the tables of all chunks, as a restore does, so that its
-//! result depends neither on the local index nor on clocks.
+//! The tier job that examines a reported chunk, and its result. [`crate::read`] performs it.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -11,13 +6,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use model::{GroupId, StreamId};
 use table::Row;
-use tiering::{Chunk, ChunkList, MemoryChunkStore, PurgeMark, applied_index_in};
+use tiering::{Chunk, ChunkList};
 
-use crate::format::frame::{FrameHeader, FrameKind};
-use crate::log::chunk_check::check_chunk;
-use crate::log::tier_job::TierDone;
-use crate::read::chunk_pieces::{ChunkPieces, Piece, PieceState};
-use crate::read::chunk_writer::row_for_frame;
 use crate::stream::holes::Holes;
 
 /// The examination of a chunk that may be corrupt or missing.
@@ -46,92 +36,26 @@ pub struct Examination {
     pub(crate) is_complete: bool,
     pub(crate) pieces: Vec<Piece>,
     /// The sequence numbers of the pieces that reads cannot get from this chunk, nor from another.
-    unreadable: Holes,
+    pub(crate) unreadable: Holes,
     /// The expected sequence numbers that no chunk names.
-    unnamed: Holes,
+    pub(crate) unnamed: Holes,
 }
 
-impl ExaminationJob {
-    /// Starts the examination with the whole object, which is empty if it is missing. The caller then passes the rows of
-    /// [`Self::other_chunks`] to [`Examination::subtract`], and calls [`Self::finish`].
-    #[must_use]
-    pub fn begin(&self, object: &Bytes) -> Examination {
-        let ChunkPieces { pieces, is_complete } = ChunkPieces::read(self.group, &self.chunk, object);
-        let is_intact = object.len() as u64 == self.chunk.bytes
-            && applied_index_in(object).is_some()
-            && is_complete
-            && pieces.iter().all(|piece| matches!(piece.state, PieceState::Intact | PieceState::Omitted))
-            && check_chunk(self.group, &self.chunk, object.clone()).is_ok();
-        let mut unreadable = Holes::default();
-        let mut unnamed = Holes::default();
-        for (stream, seq_nums) in self.expected.iter().filter(|_| !is_complete).flat_map(|all| all.iter()) {
-            unnamed.push(*stream, seq_nums.clone());
-        }
-        pieces.iter().for_each(|piece| unnamed.fill(piece.row.key.stream, &piece.seq_nums()));
-        let mut rows: Vec<_> = pieces.iter().filter(|it| it.state != PieceState::Intact).map(|it| it.row).collect();
-        rows.sort_unstable_by_key(|row| row.key);
-        let mut covered = (StreamId(0), 0);
-        for Row { key, end_seq_num, .. } in rows {
-            // The rows of a chunk overlap if two leaders have uploaded the same records.
-            let (stream, start) = covered.max((key.stream, key.first_seq_num));
-            unreadable.push(stream, start..end_seq_num);
-            covered = (stream, start.max(end_seq_num));
-        }
-        let purged_s = PurgeMark::of(&self.chunk, object).at_s;
-        Examination { is_intact, purged_s, is_complete, pieces, unreadable, unnamed }
-    }
-
-    /// Returns the chunks that may have records of the examined one.
-    #[must_use]
-    pub fn other_chunks(&self, examination: &Examination) -> Vec<Chunk> {
-        let (first_s, last_s) = self.chunk.arrived_s;
-        let is_relevant = |other: &&Chunk| {
-            let overlaps = other.arrived_s.0 <= last_s && first_s <= other.arrived_s.1;
-            let is_needed = if examination.is_complete { overlaps } else { self.expected.is_some() };
-            is_needed && !examination.is_intact && other.id != self.chunk.id
-        };
-        self.chunks.iter().filter(is_relevant).copied().collect()
-    }
-
-    /// Adds a corrupt piece for each range of the expected records that no chunk has.
-    #[must_use]
-    pub fn finish(&self, mut examination: Examination) -> Examination {
-        let Examination { pieces, unnamed, .. } = &mut examination;
-        for (stream, expected) in self.expected.iter().flat_map(|all| all.iter()) {
-            let empty = FrameHeader { stream: *stream, ..FrameHeader::new(FrameKind::Batch, self.group) };
-            let piece = |seq_nums| Piece::corrupt(&row_for_frame(&empty, &[]), seq_nums, Bytes::new());
-            pieces.extend(unnamed.within(*stream, expected.clone()).map(piece));
-        }
-        examination
-    }
-
-    /// Performs the whole job on chunks in memory.
-    #[must_use]
-    pub fn perform_in_memory(&self, memory: &MemoryChunkStore) -> TierDone {
-        let stored = memory.objects().find(|(group, id, _)| (*group, *id) == (self.group, self.chunk.id));
-        let mut examination = self.begin(stored.map_or(&Bytes::new(), |(.., object)| object));
-        for other in self.other_chunks(&examination) {
-            examination.subtract(self.group, &memory.read_rows(self.group, &other).unwrap_or_default());
-        }
-        TierDone::Examined(self.group, self.chunk.id, Ok(Box::new(self.finish(examination))))
-    }
+/// Consecutive sequence numbers of one stream in a chunk.
+#[derive(Debug, Clone)]
+pub(crate) struct Piece {
+    pub(crate) row: Row,
+    /// The frames. They are empty if the piece is corrupt, and its unit cannot be decoded.
+    pub(crate) bytes: Bytes,
+    pub(crate) state: PieceState,
 }
 
-impl Examination {
-    /// Takes note of the rows of another chunk of `group`.
-    pub fn subtract(&mut self, group: GroupId, rows: &[Row]) {
-        for row in rows.iter().filter(|row| row.key.group == group) {
-            let seq_nums = row.key.first_seq_num..row.end_seq_num;
-            self.unnamed.fill(row.key.stream, &seq_nums);
-            // A row without records may be a `LOST` frame.
-            if row.records_count > 0 {
-                self.unreadable.fill(row.key.stream, &seq_nums);
-            }
-        }
-    }
-
-    /// Returns true if reads cannot get all sequence numbers of a row from the tier.
-    pub(crate) fn lacks(&self, row: &Row) -> bool {
-        self.unreadable.needs(row) || self.unnamed.needs(row)
-    }
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PieceState {
+    Intact,
+    /// The frames are intact, but reads fail on another frame of their row, or on the chunk's metadata.
+    Stranded,
+    /// A `LOST` frame stands for records that an upload has left out.
+    Omitted,
+    Corrupt,
 }

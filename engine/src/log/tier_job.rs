@@ -18,7 +18,6 @@ use crate::format::extent::verify_frames_from;
 use crate::format::frame::FrameHeader;
 use crate::format::lineage::{Abandonment, Rewind, TierWriter};
 use crate::format::lsn::{Geometry, Lsn, SegmentNo};
-use crate::log::chunk_check::OmittedRecords;
 use crate::log::examination::{Examination, ExaminationJob};
 use crate::log::frame_directory::FrameDirectory;
 
@@ -218,6 +217,9 @@ pub struct ChunkMergeJob {
     /// If set, the job has no input chunks, and writes these frames.
     pub patch: Option<ChunkPatch>,
 }
+
+/// The records that an intact chunk lacks, because its upload found no copy of them.
+pub type OmittedRecords = Vec<(StreamId, Range<u64>)>;
 
 /// The frames that the repair of a chunk has collected.
 #[derive(Debug, Clone, PartialEq, Eq)]

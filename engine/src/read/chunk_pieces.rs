@@ -13,8 +13,8 @@ use tiering::{Chunk, DecodedChunk, extend_row};
 
 use crate::format::extent::verify_frames_from;
 use crate::format::frame::{FRAME_HEADER_BYTES, FrameHeader};
-use crate::read::chunk_writer::{encode_frame, row_for_frame};
-use crate::read::raw_frames::without_records_below;
+use crate::log::examination::{Piece, PieceState};
+use crate::read::raw_frames::{encode_frame, row_for_frame, without_records_below};
 
 /// The contents of a chunk.
 #[derive(Debug)]
@@ -23,25 +23,6 @@ pub(crate) struct ChunkPieces {
     pub(crate) pieces: Vec<Piece>,
     /// False if the chunk has had further records, which neither its table nor its frames name.
     pub(crate) is_complete: bool,
-}
-
-/// Consecutive sequence numbers of one stream in a chunk.
-#[derive(Debug, Clone)]
-pub(crate) struct Piece {
-    pub(crate) row: Row,
-    /// The frames. They are empty if the piece is corrupt, and its unit cannot be decoded.
-    pub(crate) bytes: Bytes,
-    pub(crate) state: PieceState,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum PieceState {
-    Intact,
-    /// The frames are intact, but reads fail on another frame of their row, or on the chunk's metadata.
-    Stranded,
-    /// A `LOST` frame stands for records that an upload has left out.
-    Omitted,
-    Corrupt,
 }
 
 impl ChunkPieces {

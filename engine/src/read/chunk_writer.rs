@@ -6,17 +6,17 @@ mod sort;
 
 use bytes::Bytes;
 use model::planted_bugs::planted;
-use table::{Block, BlockId, FileId, FileOffset, Key, Row, Table};
+use table::{Block, BlockId, Key, Row, Table};
 use tiering::{Chunk, ChunkBuilder, ChunkId, ChunkOptions, Compression, PurgeMark, TierError, chunk_name, merge};
 
-use crate::format::batch::records_count;
 use crate::format::frame::FrameHeader;
+use crate::log::examination::PieceState;
 use crate::log::tier_job::{ChunkMergeJob, Purge, RepairFrames, SegmentIndex, SegmentRange, UploadJob, UploadedChunk};
 use crate::log::{BLOCK_BYTES, Lsn};
-use crate::read::chunk_pieces::{ChunkPieces, PieceState};
+use crate::read::chunk_pieces::ChunkPieces;
 use crate::read::chunk_writer::plan::ChunkPlanner;
 use crate::read::chunk_writer::sort::{SortedFrames, is_sparse, span_of};
-use crate::read::raw_frames::read_row_frames;
+use crate::read::raw_frames::{encode_frame, read_row_frames, row_for_frame};
 
 impl ChunkMergeJob {
     /// Builds the merged chunk from the complete objects of the input chunks.
@@ -231,29 +231,6 @@ const fn is_exclusive_range(row: &Row) -> bool {
 /// Encodes frames for a chunk.
 pub(crate) fn repair_frames<'a>(frames: impl IntoIterator<Item = &'a (FrameHeader, Bytes)>) -> RepairFrames {
     RepairFrames::new(frames.into_iter().map(|(header, payload)| encode_frame(header, payload)).collect())
-}
-
-/// Returns a frame as a chunk stores it, with its row.
-pub(crate) fn encode_frame(header: &FrameHeader, payload: &[u8]) -> (Row, Bytes) {
-    (row_for_frame(header, payload), [&header.encode()[..], payload].concat().into())
-}
-
-/// Returns the index row of a single frame. The chunk builder fills in the location.
-pub(crate) fn row_for_frame(frame: &FrameHeader, payload: &[u8]) -> Row {
-    let bytes = u32::try_from(frame.frame_bytes()).expect("a frame is a few MiB");
-    Row {
-        key: Key { group: frame.group, stream: frame.stream, first_seq_num: frame.first_seq_num },
-        end_seq_num: frame.end_seq_num(),
-        first_timestamp: frame.first_timestamp,
-        last_timestamp: frame.last_timestamp,
-        location: FileOffset { file: FileId(0), offset: 0 },
-        span_bytes: bytes,
-        frames_bytes: bytes,
-        frames_count: 1,
-        records_count: records_count(frame, payload),
-        metered_bytes: frame.metered_bytes,
-        arrived_s: frame.arrived_s,
-    }
 }
 
 /// Bytes of small streams' frames that are gathered in one pass over the log. With their metadata they take up to four

@@ -6,10 +6,10 @@ use std::ops::Range;
 use bytes::Bytes;
 use model::stored::{PayloadKind, StoredRecords};
 use model::{GroupId, Position, StreamId};
-use table::Row;
+use table::{FileId, FileOffset, Key, Row};
 
 use crate::event::ReadBatch;
-use crate::format::batch::BatchPayload;
+use crate::format::batch::{BatchPayload, records_count};
 use crate::format::frame::{FLAG_WRITER, FRAME_HEADER_BYTES, FrameHeader, FrameKind};
 use crate::log::{Geometry, Lsn};
 use crate::read::frame_iter::{FrameIter, FrameStep};
@@ -126,6 +126,29 @@ pub(crate) fn without_records_below(
     rest.payload_bytes = u32::try_from(records.len()).ok()?;
     rest.payload_crc = crc32c::crc32c(&records);
     Some((rest, records))
+}
+
+/// Returns a frame as a chunk stores it, with its row.
+pub(crate) fn encode_frame(header: &FrameHeader, payload: &[u8]) -> (Row, Bytes) {
+    (row_for_frame(header, payload), [&header.encode()[..], payload].concat().into())
+}
+
+/// Returns the index row of a single frame. The chunk builder fills in the location.
+pub(crate) fn row_for_frame(frame: &FrameHeader, payload: &[u8]) -> Row {
+    let bytes = u32::try_from(frame.frame_bytes()).expect("a frame is a few MiB");
+    Row {
+        key: Key { group: frame.group, stream: frame.stream, first_seq_num: frame.first_seq_num },
+        end_seq_num: frame.end_seq_num(),
+        first_timestamp: frame.first_timestamp,
+        last_timestamp: frame.last_timestamp,
+        location: FileOffset { file: FileId(0), offset: 0 },
+        span_bytes: bytes,
+        frames_bytes: bytes,
+        frames_count: 1,
+        records_count: records_count(frame, payload),
+        metered_bytes: frame.metered_bytes,
+        arrived_s: frame.arrived_s,
+    }
 }
 
 /// Returns the part of a gap that lies between two sequence numbers, or `None` if there is none.

@@ -39,6 +39,7 @@ use crate::shard::read::search::Hole;
 use crate::shard::repair::chunk_pass::ChunkPass;
 use crate::shard::repair::chunk_reports::{ChunkKey, ChunkReports, Progress};
 use crate::stream::index::IndexEntry;
+use crate::stream::span::RecordSpan;
 
 /// Consecutive records of a stream, of which at least one is corrupt or unreadable in the local log or in the tier.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -72,14 +73,6 @@ pub enum RepairState {
     NoCopy,
     /// The records are readable again.
     Repaired,
-}
-
-/// Consecutive sequence numbers of a stream, or of a part of its base.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct RecordSpan {
-    pub(crate) group: GroupId,
-    pub(crate) stream: StreamId,
-    pub(crate) seq_nums: Range<u64>,
 }
 
 /// Records, and their place in the local log unless they are only in the tier.
@@ -155,10 +148,6 @@ impl ListedRange {
 }
 
 impl RecordSpan {
-    pub(crate) const fn of_row(row: &Row) -> Self {
-        Self { group: row.key.group, stream: row.key.stream, seq_nums: row.key.first_seq_num..row.end_seq_num }
-    }
-
     /// Returns true if some of the records are marked as lost.
     pub(crate) fn has_lost_records(&self, groups: &Groups) -> bool {
         let stream = groups.applied_stream(self.group, self.stream);
@@ -169,12 +158,6 @@ impl RecordSpan {
         groups
             .applied_stream(self.group, self.stream)
             .is_some_and(|stream| stream.trim_point < self.seq_nums.end && self.seq_nums.start < stream.tail.seq_num)
-    }
-
-    fn overlaps(&self, other: &Self) -> bool {
-        (self.group, self.stream) == (other.group, other.stream)
-            && self.seq_nums.start < other.seq_nums.end
-            && other.seq_nums.start < self.seq_nums.end
     }
 }
 

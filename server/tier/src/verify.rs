@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use engine::driver::TierRequest;
 use engine::event::TierDone;
-use engine::log::chunk_check::{OmittedRecords, check_chunk};
+use engine::log::chunk_check::check_chunk;
+use engine::log::tier_job::OmittedRecords;
 use model::GroupId;
 use tiering::{Chunk, Sink as _, TierError, chunk_name, progress};
 

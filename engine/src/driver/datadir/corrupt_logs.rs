@@ -10,7 +10,7 @@ use std::{fs, io};
 use model::ShardId;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
-use crate::driver::datadir::superblock::sync_dir;
+use crate::driver::datadir::text_file::sync_dir;
 use crate::driver::io::segment_files::{LogDir, create_private_dir};
 
 /// Durably replaces a shard's log in the data directory `dir` with an empty one. Returns the old log's new path.

@@ -21,8 +21,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
-use model::NodeLevel;
 use model::placement::Placement;
+use model::{Feature, NodeLevel};
 
 use crate::driver::config::{NodeConfig, Superblock};
 use crate::driver::datadir::layout::{DriveId, Layout};
@@ -229,6 +229,12 @@ pub fn init_directory(config: &NodeConfig) -> Result<(Superblock, bool), StartEr
 /// If the superblock is unreadable, or this version cannot use the directory.
 pub fn directory_level(dir: &Path) -> Result<NodeLevel, StartError> {
     Ok(Contents::read(dir)?.map(|contents| contents.level).unwrap_or_default())
+}
+
+/// Returns true if the data directory `dir` refuses the versions that would not keep second copies current.
+#[must_use]
+pub fn keeps_second_copies(dir: &Path) -> bool {
+    directory_level(dir).is_ok_and(|level| level.required.enables(Feature::SecondCopies))
 }
 
 /// Gives a data directory the levels of the cluster that it joins. If it has a log, its levels are never lowered.

@@ -16,9 +16,8 @@ use model::{Feature, FeatureLevel};
 
 use crate::driver::datadir::layout::DriveId;
 use crate::driver::datadir::mirrored::MirroredFile;
-use crate::driver::datadir::superblock::{
-    REQUIRED_LEVEL, SuperblockFile, check_required_level, level_in, random_id, with_checksum,
-};
+use crate::driver::datadir::superblock::{REQUIRED_LEVEL, SuperblockFile, check_required_level, level_in, random_id};
+use crate::driver::datadir::text_file::with_checksum;
 use crate::driver::io::segment_files::is_out_of_space;
 use crate::driver::start_error::StartError;
 

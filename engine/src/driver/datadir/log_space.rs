@@ -8,7 +8,7 @@
 use std::path::Path;
 use std::{fs, io};
 
-use crate::driver::datadir::superblock::write_atomically;
+use crate::driver::datadir::text_file::write_atomically;
 use crate::driver::io::segment_files::{is_out_of_space, remove_if_exists};
 
 /// The space of a file system and of the logs on it, in bytes.

@@ -10,7 +10,8 @@ use std::path::Path;
 use model::ShardId;
 
 use crate::driver::datadir::lock::wait_for_writers;
-use crate::driver::datadir::superblock::{RESTORE_HINT, sync_dir};
+use crate::driver::datadir::superblock::RESTORE_HINT;
+use crate::driver::datadir::text_file::sync_dir;
 use crate::driver::io::segment_files::{LogDir, MARKER_EXTENSION, create_private_dir};
 use crate::driver::start_error::StartError;
 

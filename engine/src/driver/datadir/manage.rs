@@ -16,8 +16,9 @@ use crate::driver::datadir::layout::{DriveId, Layout, ShardEntry, Target};
 use crate::driver::datadir::lock::DirectoryLock;
 use crate::driver::datadir::log_space::delete_record;
 use crate::driver::datadir::logs::{check_presence, create_logs, log_bytes, prepare_logs};
-use crate::driver::datadir::superblock::{Contents, sync_dir};
+use crate::driver::datadir::superblock::Contents;
 use crate::driver::datadir::survey::{Condition, Sighting, survey, survey_or_recall, targets};
+use crate::driver::datadir::text_file::sync_dir;
 use crate::driver::io::segment_files::LogDir;
 use crate::driver::start_error::StartError;
 

@@ -7,10 +7,7 @@
 use std::path::Path;
 use std::{fs, io};
 
-use model::Feature;
-
-use crate::driver::datadir::directory::directory_level;
-use crate::driver::datadir::superblock::{CHECKSUM, has_valid_checksum, sync_dir, with_checksum, write_atomically};
+use crate::driver::datadir::text_file::{CHECKSUM, has_valid_checksum, sync_dir, with_checksum, write_atomically};
 use crate::driver::io::segment_files::remove_if_exists;
 
 /// A kind of text file with a checksum.
@@ -113,12 +110,6 @@ impl MirroredFile {
         let path = dir.join(self.second_name());
         if path.exists() { fs::remove_file(path).and_then(|()| sync_dir(dir)) } else { Ok(()) }
     }
-}
-
-/// Returns true if the data directory `dir` refuses the versions that would not keep second copies current.
-#[must_use]
-pub fn keeps_second_copies(dir: &Path) -> bool {
-    directory_level(dir).is_ok_and(|level| level.required.enables(Feature::SecondCopies))
 }
 
 /// Reads a file, unless it is missing. Invalid UTF-8 is replaced, and then fails the checksum.

@@ -14,7 +14,7 @@ use crate::driver::datadir::attach::AttachedDrives;
 use crate::driver::datadir::clear::clear_directory;
 use crate::driver::datadir::directory::{DataDirectory, RESTORE_MARKER, check_has_no_log};
 use crate::driver::datadir::manage::add_drives;
-use crate::driver::datadir::superblock::sync_dir;
+use crate::driver::datadir::text_file::sync_dir;
 use crate::driver::io::segment_files::{LogDir, create_private_dir, create_private_file};
 use crate::driver::journal::FileChange;
 use crate::driver::start_error::StartError;

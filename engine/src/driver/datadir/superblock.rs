@@ -4,9 +4,8 @@
 //! each drive and each shard. Format 4 adds the feature levels, and is written only above the base level, because
 //! version 0.7.0 refuses it.
 
-use std::fmt::Write as _;
-use std::fs::{self, File};
-use std::io::{self, Read, Write};
+use std::fs::File;
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -16,7 +15,8 @@ use model::{Feature, FeatureLevel, NodeLevel, UnsupportedLevel};
 use crate::driver::config::Superblock;
 use crate::driver::datadir::layout::{DriveEntry, DriveId, Layout, ShardEntry};
 use crate::driver::datadir::mirrored::MirroredFile;
-use crate::driver::io::segment_files::{SUPERBLOCK, create_private_file};
+use crate::driver::datadir::text_file::{CHECKSUM, has_valid_checksum, with_checksum};
+use crate::driver::io::segment_files::SUPERBLOCK;
 use crate::driver::start_error::StartError;
 use crate::driver::supported_level::supported_level;
 use crate::format::FORMAT;
@@ -141,35 +141,10 @@ impl SuperblockFile {
     }
 }
 
-/// Atomically and durably creates or replaces the file `name` in `dir`.
-pub(super) fn write_atomically(dir: &Path, name: &str, text: &str) -> io::Result<()> {
-    let file = dir.join(name);
-    let tmp = dir.join(format!("{name}.tmp"));
-    let is_new = !file.exists();
-    let mut new = create_private_file(&tmp)?;
-    new.write_all(text.as_bytes())?;
-    new.sync_all()?;
-    fs::rename(&tmp, &file)?;
-    sync_dir(dir)?;
-    // The directory itself may be new.
-    dir.canonicalize()?.parent().filter(|_| is_new).map_or(Ok(()), sync_dir)
-}
-
-/// Appends the line with the checksum.
-pub(super) fn with_checksum(mut text: String) -> String {
-    let checksum = crc32c::crc32c(text.as_bytes());
-    writeln!(text, "{CHECKSUM}\"{checksum:08x}\"").expect("writing to a String cannot fail");
-    text
-}
-
 pub(super) fn random_id() -> Result<u128, StartError> {
     let mut id = [0; 16];
     let read = File::open(RANDOM).and_then(|mut file| file.read_exact(&mut id));
     read.map(|()| u128::from_le_bytes(id)).map_err(StartError::io("read", Path::new(RANDOM)))
-}
-
-pub(super) fn sync_dir(dir: &Path) -> io::Result<()> {
-    File::open(dir)?.sync_all()
 }
 
 /// Renders the superblock file as `version` writes it.
@@ -357,14 +332,6 @@ fn is_consistent(layout: &Layout, placement: Placement) -> bool {
         && layout.shards.iter().filter_map(|shard| shard.drive).all(is_known)
 }
 
-/// Returns whether the last line is the checksum of the preceding lines. A file without a checksum line passes, because
-/// another version may not write one.
-pub(super) fn has_valid_checksum(text: &str) -> bool {
-    let Some(at) = text.rfind(CHECKSUM) else { return true };
-    let (covered, line) = text.split_at(at);
-    line == format!("{CHECKSUM}\"{:08x}\"\n", crc32c::crc32c(covered.as_bytes()))
-}
-
 /// The two copies of the superblock. A file of another version counts as intact, even if it has no checksum.
 pub(super) const SUPERBLOCK_FILE: MirroredFile =
     MirroredFile { name: SUPERBLOCK, is_intact: |text| parse(text.as_bytes()) != Err(SuperblockError::Corrupt) };
@@ -381,6 +348,4 @@ const VERSION_MIN: (u32, u32) = (0, 4);
 pub(super) const RESTORE_HINT: &str = "Acknowledged records may be affected, so nothing was modified. Check that all \
     volumes of the data directory are mounted, or restore it from a backup (see docs/guides/restore.md). If the \
     directory never held data, you can remove it";
-/// Prefix of the last line of the superblock file.
-pub(super) const CHECKSUM: &str = "crc32c = ";
 const RANDOM: &str = "/dev/urandom";

@@ -16,7 +16,7 @@ use crate::log::extent::OpenExtent;
 use crate::log::index_job::build;
 use crate::log::writer::LogEnd;
 use crate::log::{Geometry, Lsn, SegmentNo};
-use crate::read::chunk_writer::row_for_frame;
+use crate::read::raw_frames::row_for_frame;
 use crate::shard::config::ShardConfig;
 use crate::shard::recovery::restore::log_builder::LogBuilder;
 use crate::stream::index::{ColdSummary, ENTRY_GAP_S_MAX};

@@ -6,7 +6,7 @@ use table::AddRowError;
 use tiering::{Chunk, ChunkBuilder, ChunkId, Compression, chunk_name};
 
 use crate::format::frame::FrameHeader;
-use crate::read::chunk_writer::row_for_frame;
+use crate::read::raw_frames::row_for_frame;
 
 /// The entry of a group in the manifest of a backup. A restore reads objects by name, and never lists them.
 ///

@@ -19,10 +19,9 @@ use tiering::PurgeMark;
 use crate::event::{Effect, TierJob};
 use crate::format::frame::FrameHeader;
 use crate::log::Lsn;
-use crate::log::examination::{Examination, ExaminationJob, StreamRanges};
+use crate::log::examination::{Examination, ExaminationJob, Piece, PieceState, StreamRanges};
 use crate::log::tier_job::ChunkPatch;
-use crate::read::chunk_pieces::{Piece, PieceState};
-use crate::read::chunk_writer::encode_frame;
+use crate::read::raw_frames::encode_frame;
 use crate::shard::erasure::DAY_S;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::now_s;
@@ -30,7 +29,8 @@ use crate::shard::groups::step::Step;
 use crate::shard::index::Indexer;
 use crate::shard::read::search::Hole;
 use crate::shard::repair::chunk_reports::{ChunkKey, DueChunk, Progress, repairing_term};
-use crate::shard::repair::{RecordSpan, merged};
+use crate::shard::repair::merged;
+use crate::stream::span::RecordSpan;
 
 /// A pass in progress.
 #[derive(Debug)]

@@ -14,7 +14,7 @@ use crate::shard::index::Indexer;
 use crate::shard::index::row_search::RowSearch;
 use crate::shard::log::Log;
 use crate::shard::read::search::Copies;
-use crate::shard::repair::RecordSpan;
+use crate::stream::span::RecordSpan;
 
 #[derive(Debug, Default)]
 pub(crate) struct Inspector {

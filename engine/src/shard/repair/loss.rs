@@ -14,9 +14,9 @@ use crate::event::{MarkLost, ReplyTo};
 use crate::format::batch::producer_event;
 use crate::format::frame::FrameHeader;
 use crate::shard::read::search::Hole;
-use crate::shard::repair::RecordSpan;
 use crate::stream::lost::{LostRange, LostRanges};
 use crate::stream::op::ControlOp;
+use crate::stream::span::RecordSpan;
 use crate::stream::state::Stream;
 
 /// An administrator's request whose checks are in progress.

@@ -16,8 +16,9 @@ use crate::shard::groups::Groups;
 use crate::shard::read::reply::busy_reply;
 use crate::shard::read::search::{Copies, Hole};
 use crate::shard::read::{SALVAGE_WORKER, copying_read};
+use crate::shard::repair::RecordLocation;
 use crate::shard::repair::loss::LossCheck;
-use crate::shard::repair::{RecordLocation, RecordSpan};
+use crate::stream::span::RecordSpan;
 
 /// The salvages in progress, by the token of their reads. There is at most one for each purpose, group and request.
 #[derive(Debug, Default)]

@@ -22,7 +22,7 @@ use crate::shard::groups::Groups;
 use crate::shard::groups::arrivals::Arrivals;
 use crate::shard::groups::group::Group;
 use crate::shard::groups::step::Step;
-use crate::shard::repair::RecordSpan;
+use crate::stream::span::RecordSpan;
 
 /// The verifications of a shard.
 #[derive(Debug, Default)]

@@ -10,11 +10,12 @@ use crate::shard::Dispatcher;
 use crate::shard::config::CONTROL_BYTES_MAX;
 use crate::shard::groups::step::Step;
 use crate::shard::read::search::Copies;
+use crate::shard::repair::RecordLocation;
 use crate::shard::repair::chunk_pass::{ChunkPass, PassResult, PassStep, SalvagedPiece};
 use crate::shard::repair::chunk_reports::{ChunkKey, Progress};
 use crate::shard::repair::salvage::Purpose;
-use crate::shard::repair::{RecordLocation, RecordSpan};
 use crate::stream::op::ControlOp;
+use crate::stream::span::RecordSpan;
 
 impl Dispatcher {
     /// Starts the repair of a chunk that may be corrupt or missing, and keeps the local copies of its records.

@@ -11,10 +11,10 @@ use crate::shard::groups::step::Step;
 use crate::shard::log::space::WritePurpose;
 use crate::shard::read::reply::busy_reply;
 use crate::shard::read::search::Copies;
-use crate::shard::repair::RecordSpan;
 use crate::shard::repair::loss::{LossCheck, VerifiedLoss};
 use crate::shard::repair::salvage::Purpose;
 use crate::stream::op::ControlOp;
+use crate::stream::span::RecordSpan;
 
 impl Dispatcher {
     pub(crate) fn mark_lost(&mut self, step: &mut Step<'_>, to: ReplyTo, request: MarkLost) {

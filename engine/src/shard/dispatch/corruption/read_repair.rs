@@ -24,7 +24,8 @@ use crate::shard::read::reply::busy_reply;
 use crate::shard::read::search::{ChunkFault, Copies, ReadMode};
 use crate::shard::read::tier::is_at_timed_skip;
 use crate::shard::read::{PendingRead, Resumption, SALVAGE_WORKER, continue_read_with};
-use crate::shard::repair::{LocalCopy, RecordLocation, RecordSpan};
+use crate::shard::repair::{LocalCopy, RecordLocation};
+use crate::stream::span::RecordSpan;
 
 impl Dispatcher {
     /// Continues a read whose next record is corrupt or unreadable in the local log. `segment` is the affected segment

@@ -9,7 +9,8 @@ use crate::shard::index::tables::rebuild::{RebuildRequest, cold_bounds};
 use crate::shard::read::search::Copies;
 use crate::shard::read::{PendingRead, SALVAGE_WORKER};
 use crate::shard::repair::salvage::Purpose;
-use crate::shard::repair::{CorruptRange, RecordLocation, RecordSpan, RepairState};
+use crate::shard::repair::{CorruptRange, RecordLocation, RepairState};
+use crate::stream::span::RecordSpan;
 
 impl Dispatcher {
     /// Takes the next slice of a rebuild, if one is due.

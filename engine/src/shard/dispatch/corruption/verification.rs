@@ -7,12 +7,12 @@ use tiering::{ChunkId, TierError};
 
 use crate::event::{Effect, PeerMessage};
 use crate::format::peer::SnapshotMessage;
-use crate::log::chunk_check::OmittedRecords;
+use crate::log::tier_job::OmittedRecords;
 use crate::shard::Dispatcher;
 use crate::shard::groups::step::Step;
 use crate::shard::read::search::Copies;
-use crate::shard::repair::RecordSpan;
 use crate::shard::repair::salvage::Purpose;
+use crate::stream::span::RecordSpan;
 
 impl Dispatcher {
     /// Advances the verification of chunks, and evicts the segments that have waited for it.

@@ -17,9 +17,9 @@ use crate::shard::raft::read_repair::WantedRecords;
 use crate::shard::raft::snapshot::fetcher::MissingRecords;
 use crate::shard::raft::snapshot::response::RequestKind;
 use crate::shard::raft::snapshot::{InstallStep, SnapshotResponse};
-use crate::shard::repair::RecordSpan;
 use crate::shard::step_budget::StepKind;
 use crate::stream::op::ControlOp;
+use crate::stream::span::RecordSpan;
 use crate::stream::state::Stream;
 use crate::stream::table::generation_of;
 

@@ -35,7 +35,7 @@ use crate::shard::groups::step::Step;
 use crate::shard::index::tables::{TABLE_BLOCK_BYTES, Tables};
 use crate::shard::index::{IndexRead, Indexer};
 use crate::shard::log::Log;
-use crate::shard::repair::RecordSpan;
+use crate::stream::span::RecordSpan;
 use crate::stream::state::Stream;
 
 /// The state of the rebuilds of a shard. One runs at a time.

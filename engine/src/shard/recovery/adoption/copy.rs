@@ -10,7 +10,7 @@ use tiering::{Chunk, ChunkBuilder, ChunkId, Compression, TierError};
 use crate::format::batch::BatchPayload;
 use crate::format::extent::verify_frames_from;
 use crate::format::frame::FrameHeader;
-use crate::read::chunk_writer::row_for_frame;
+use crate::read::raw_frames::row_for_frame;
 use crate::stream::holes::Holes;
 
 /// The stream that gets a copy of a frame, and the sequence number at which that copy ends.

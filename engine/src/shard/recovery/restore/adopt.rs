@@ -16,8 +16,8 @@ use model::{GroupId, Position};
 use table::{FileOffset, Row};
 
 use crate::log::SegmentNo;
-use crate::read::chunk_writer::row_for_frame;
 use crate::read::raw_frames;
+use crate::read::raw_frames::row_for_frame;
 use crate::stream::index::{ColdSummary, StreamIndex};
 use crate::stream::state::Stream;
 

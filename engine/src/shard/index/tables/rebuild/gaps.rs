@@ -7,8 +7,8 @@ use model::Position;
 use table::{Key, Row};
 
 use crate::shard::groups::Groups;
-use crate::shard::repair::RecordSpan;
 use crate::stream::StreamKey;
+use crate::stream::span::RecordSpan;
 
 /// Disjoint ranges of records, by their first record.
 #[derive(Debug, Default)]
