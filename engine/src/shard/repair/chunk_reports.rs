@@ -11,6 +11,7 @@ use tiering::{Chunk, ChunkId};
 
 use crate::event::Now;
 use crate::log::SegmentNo;
+use crate::shard::groups::arrivals::Arrivals;
 use crate::shard::groups::group::Group;
 use crate::shard::groups::step::Step;
 
@@ -121,12 +122,15 @@ impl ChunkReports {
     pub(crate) fn update_kept(&mut self, step: &Step<'_>) {
         self.kept.clear();
         let keeps = |report: &Report| planted!(report.progress != Progress::Exhausted, ReportedChunkEvicted => false);
+        let mut periods_s = BTreeMap::<GroupId, Vec<(u32, u32)>>::new();
         for ((group, _), report) in self.reports.iter().filter(|(_, report)| keeps(report)) {
-            let Some(slot) = step.groups.slot(*group) else { continue };
-            let arrived_s = report.chunk.map_or((0, u32::MAX), |chunk| chunk.arrived_s);
+            periods_s.entry(*group).or_default().push(report.chunk.map_or((0, u32::MAX), |chunk| chunk.arrived_s));
+        }
+        for (group, periods_s) in periods_s {
+            let Some(slot) = step.groups.slot(group) else { continue };
+            let overlaps = |arrivals: Arrivals| periods_s.iter().any(|period_s| arrivals.overlaps(*period_s));
             let may_have_records = |segment: &SegmentNo| {
-                let arrivals = step.groups[slot].arrivals.of(*segment);
-                !step.groups.is_dated(*segment) || arrivals.is_some_and(|arrivals| arrivals.overlaps(arrived_s))
+                !step.groups.is_dated(*segment) || step.groups[slot].arrivals.of(*segment).is_some_and(overlaps)
             };
             let segments = step.log.segments();
             self.kept.extend(segments.written().filter(may_have_records).filter(|it| segments.is_local(*it)));
