@@ -290,7 +290,7 @@ impl fmt::Display for Rejected {
 impl fmt::Display for Unavailable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Busy { .. } => "too many requests in flight; retry shortly",
+            Self::Busy { .. } => "the server is busy with other requests or with a repair; retry shortly",
             Self::TooManyChanges { .. } => {
                 "this principal makes changes faster than the audit log allows; retry shortly, or raise the \
                  `audit-change-rate` setting"
