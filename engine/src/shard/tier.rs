@@ -426,10 +426,17 @@ impl Tier {
         step: &mut Step<'_>,
         indexer: &Indexer,
         slot: GroupSlot,
-        slice: LogSlice,
-        after: Option<Key>,
-        repair: Option<(Key, RepairFrames)>,
+        mut slice: LogSlice,
+        mut after: Option<Key>,
+        mut repair: Option<(Key, RepairFrames)>,
     ) {
+        let rebuilt_count = indexer.tables().rebuilder.replaced_total();
+        if slice.rebuilt_tables_count != rebuilt_count {
+            // A rebuilt row may start before `after` and have records that the tier lacks, so the slice starts again.
+            slice.rebuilt_tables_count = rebuilt_count;
+            after = None;
+            repair = None;
+        }
         let group = &mut step.groups[slot];
         let id = group.allocate_chunk_ids(CHUNK_IDS_PER_JOB).expect("only the leader uploads");
         let info = UploadInfo { slot, slice, id, after };

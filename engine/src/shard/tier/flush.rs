@@ -32,6 +32,8 @@ pub(super) struct LogSlice {
     to: Lsn,
     /// For a flush, the group's last applied entry at its start. `None` if the slice ends with its segment.
     pub(super) flushed_entry: Option<u64>,
+    /// The number of index tables that had been rebuilt when the slice's latest job started.
+    pub(super) rebuilt_tables_count: u64,
 }
 
 /// The rows of a slice, as far as they have been collected from the in-memory index.
@@ -47,7 +49,7 @@ impl LogSlice {
     pub(super) fn rest_of(log: &Log, group: &Group, segment: SegmentNo) -> Self {
         let Range { start, end } = log.geometry().range(segment);
         let from = group.uploads.pending.oldest().map_or(end, |oldest| oldest.start.clamp(start, end));
-        Self { segment, from, to: end, flushed_entry: None }
+        Self { segment, from, to: end, flushed_entry: None, rebuilt_tables_count: 0 }
     }
 
     /// Starts the flush of a group whose records in the earlier segments are in the tier.

@@ -1,13 +1,22 @@
 //! The log cleaner's part of a repair: it rewrites corrupt segments with the records of other copies.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
-use table::Row;
+use table::{Key, Row};
 
 use crate::format::frame::FrameHeader;
 use crate::log::SegmentNo;
 use crate::shard::index::Indexer;
 
 impl Indexer {
+    /// Returns the keys that follow the rows which the cleaner is relocating, and whose copies no table has yet.
+    pub(in crate::shard::index) fn relocation_ends(&self) -> BTreeSet<Key> {
+        let moved = self.cleaner.moved.values().flat_map(|moved| &moved.rows);
+        let rows = self.cleaner.queue.iter().chain(&self.cleaner.open).chain(moved);
+        rows.map(|row| Key { first_seq_num: row.end_seq_num, ..row.key }).collect()
+    }
+
     /// Receives the frames that replace the next row. If they are incomplete, the row usually stays where it is.
     pub(crate) fn on_row_salvaged(&mut self, row: Row, frames: Vec<(FrameHeader, Bytes)>) {
         self.cleaner.is_reading = false;

@@ -48,6 +48,7 @@ impl Indexer {
         let tables: Vec<_> = inputs.iter().map(open).collect();
         let tiered = tiered_rows(step, &tables);
         let first_segments = self.tables.first_segments.clone();
+        self.tables.rebuilder.on_merge_started(replacement.as_ref().map(|(id, _)| *id));
         let recovered = replacement.map(|(_, recovered)| recovered);
         let job =
             MergeJob { id: manifest.next_id(), level, inputs: tables, files, first_segments, dead, tiered, recovered };

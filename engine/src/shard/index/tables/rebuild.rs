@@ -56,6 +56,9 @@ pub(crate) struct Rebuilder {
     named: Vec<RecordSpan>,
     /// Grows whenever they change.
     version: u64,
+    /// The table that the latest merge replaces with a rebuilt one, until that is active.
+    replacing: Option<TableId>,
+    replaced_total: u64,
 }
 
 /// The work that a rebuild leaves to other components.
@@ -89,6 +92,9 @@ struct Rebuild {
     /// The first stand-ins among the existing rows.
     stand_ins: Vec<Row>,
     has_new_stand_ins: bool,
+    /// The ends of the rows that the cleaner was relocating at the start. Such a row will supersede a new row with its
+    /// key, so that one must not be longer.
+    relocation_ends: BTreeSet<Key>,
     /// The first segment that may hold a record of a gap.
     first_segment: Option<SegmentNo>,
 }
@@ -118,6 +124,11 @@ impl Rebuilder {
         self.version
     }
 
+    /// Returns the number of tables that have been replaced. Their new rows can start at other records than the old ones.
+    pub(crate) const fn replaced_total(&self) -> u64 {
+        self.replaced_total
+    }
+
     pub(crate) fn surveys_count(&self) -> usize {
         usize::from(matches!(self.awaited, Some(Awaited::Survey(..))))
     }
@@ -142,6 +153,11 @@ impl Rebuilder {
         replacements.first_key_value().map(|(id, recovered)| (*id, Arc::clone(recovered)))
     }
 
+    /// Records the start of a merge, and the table that it replaces with a rebuilt one, if any.
+    pub(super) const fn on_merge_started(&mut self, replaced: Option<TableId>) {
+        self.replacing = replaced;
+    }
+
     /// Handles a merge that has failed. Another block may have become unreadable, or the disk may be full.
     pub(super) fn on_merge_failed(&mut self, now_us: u64) {
         if self.next_replacement().is_some() {
@@ -152,8 +168,12 @@ impl Rebuilder {
 
     /// Forgets the replacements of the tables that are no longer listed.
     pub(super) fn on_list_installed(&mut self, manifest: &Manifest) {
+        let is_listed = |id: &TableId| manifest.tables().iter().any(|info| info.id == *id);
+        if self.replacing.take_if(|id| !is_listed(id)).is_some() {
+            self.replaced_total += 1;
+        }
         if let Some(Rebuild { phase: Phase::Replacing(replacements), .. }) = self.run.as_deref_mut() {
-            replacements.retain(|id, _| manifest.tables().iter().any(|info| info.id == *id));
+            replacements.retain(|id, _| is_listed(id));
         }
     }
 
@@ -259,6 +279,7 @@ impl Indexer {
         let active: BTreeSet<_> = self.tables.ids().collect();
         self.tables.corrupt.retain(|id| active.contains(id));
         self.tables.rebuilder.is_requested = false;
+        let relocation_ends = if self.tables.has_corrupt() { self.relocation_ends() } else { BTreeSet::new() };
         self.tables.rebuilder.run = Some(Box::new(Rebuild {
             phase: Phase::Streams(StreamPass::new(step.groups)),
             tables: self.tables.corrupt.clone(),
@@ -268,6 +289,7 @@ impl Indexer {
             rows: Vec::new(),
             stand_ins: Vec::new(),
             has_new_stand_ins: false,
+            relocation_ends,
             first_segment: None,
         }));
     }
@@ -341,7 +363,8 @@ impl Indexer {
             let next: Vec<_> = segments.iter().map(|segment| SegmentNo(segment.0 + 1)).collect();
             segments.extend(next.into_iter().filter(|segment| *segment <= self.tables.indexed_through));
         }
-        run.phase = Phase::Segments(FrameSearch::new(segments.into_iter().collect()));
+        let boundaries = std::mem::take(&mut run.relocation_ends);
+        run.phase = Phase::Segments(FrameSearch::new(segments.into_iter().collect(), boundaries));
     }
 
     /// Takes the next slice of the search for frames. Returns false if the rebuild must start again.

@@ -8,7 +8,7 @@
 //! That fails before a *blind spot*: a part of the log that is evicted or unreadable, and may have had the committed
 //! frame. The search then takes only the frames that cannot be uncommitted, and leaves the rest to the other copies.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use model::planted_bugs::planted;
 use table::{FileId, FileOffset, Key, Row};
@@ -28,6 +28,8 @@ use crate::stream::index::ENTRY_GAP_S_MAX;
 pub(super) struct FrameSearch {
     /// The segments that are left, in order. The last one is next.
     segments: Vec<SegmentNo>,
+    /// No new row extends across one of these keys.
+    boundaries: BTreeSet<Key>,
     /// The position of the newest blind spot, or 0.
     blind_at: Lsn,
     /// True if a part of a segment was unreadable.
@@ -73,8 +75,8 @@ pub(super) enum SearchProgress {
 
 impl FrameSearch {
     /// Starts a search. Those of `segments` that have no rows on this disk are blind spots.
-    pub(super) const fn new(segments: Vec<SegmentNo>) -> Self {
-        Self { segments, blind_at: Lsn(0), has_failed: false, errors_count: 0, current: None }
+    pub(super) const fn new(segments: Vec<SegmentNo>, boundaries: BTreeSet<Key>) -> Self {
+        Self { segments, boundaries, blind_at: Lsn(0), has_failed: false, errors_count: 0, current: None }
     }
 
     /// Returns true if a part of a segment was unreadable, which may be transient.
@@ -126,7 +128,10 @@ impl FrameSearch {
             let is_committed = frame.lsn > self.blind_at
                 || frame.header.kind == FrameKind::Moved
                 || (is_complete && !step.cx.config.membership.has_peers);
-            let open_row = current.open_rows.remove(&frame.stream_key());
+            let (group, stream) = frame.stream_key();
+            let is_boundary =
+                self.boundaries.contains(&Key { group, stream, first_seq_num: frame.header.end_seq_num() });
+            let open_row = current.open_rows.remove(&frame.stream_key()).filter(|_| !is_boundary);
             if is_committed && let Some(at) = add_rows(step, &frame, open_row, window_bytes, gaps, rows) {
                 current.open_rows.insert(frame.stream_key(), at);
             }
