@@ -124,7 +124,7 @@ impl Rebuilder {
         self.version
     }
 
-    /// Returns the number of tables that have been replaced. Their new rows can start at other records than the old ones.
+    /// Returns the number of tables that have been replaced. Their new rows can have other boundaries.
     pub(crate) const fn replaced_total(&self) -> u64 {
         self.replaced_total
     }
