@@ -68,7 +68,7 @@ use model::{Failure, Holder, Position, Rejected, RetentionPolicy, Unavailable};
 use super::test_harness::*;
 use super::*;
 use crate::event::*;
-use crate::event::{Effect, Effects, Event, Now, Op, Reply};
+use crate::event::{Effect, Effects, Event, Op, Reply};
 use crate::stream::op::ControlOp;
 
 fn rejected(reply: Reply) -> Rejected {

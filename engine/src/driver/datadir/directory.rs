@@ -313,7 +313,8 @@ mod tests {
 
     use super::*;
     use crate::driver::datadir::lock::{DirectoryUser, directory_user};
-    use crate::driver::datadir::superblock::{CHECKSUM, SuperblockError, parse, render};
+    use crate::driver::datadir::superblock::{SuperblockError, parse, render};
+    use crate::driver::datadir::text_file::CHECKSUM;
     use crate::format::FORMAT;
     use crate::format::segment::SegmentHeader;
     use crate::log::SegmentNo;
