@@ -138,6 +138,7 @@ impl ClaimSweep {
 
     fn check_of(&self, basin: Option<&BasinName>, streams: impl Iterator<Item = StreamInfo>) -> ClaimCheck {
         let mut check = ClaimCheck::new(self.class, self.basin_id, basin.cloned());
+        check.recheck_basin();
         for stream in streams.filter(|stream| stream.deleted_at_ms.is_none()) {
             let owner = basin.map(|basin| self.routes.group(Slot::of(basin, &stream.name)));
             check.add(stream, owner);
