@@ -185,7 +185,9 @@ impl Journal {
         if is_initialized && 2 * listed.empty_count() > location.slots.buckets().len() {
             return Err(journal_missing_error(&location));
         }
-        let epoch = location.slots.claim_epoch(&listed, 0, nonce).await?;
+        // A copy of a live bucket can have the bundles of an epoch without its slots.
+        let bundled_epoch = bundles.iter().map(|bundle| bundle.first.epoch).max().unwrap_or(0);
+        let epoch = location.slots.claim_epoch(&listed, bundled_epoch, nonce).await?;
         let (last, listed) = location.seal(&listed, &bundles, epoch).await?;
         if is_initialized && last.is_none() {
             return Err(journal_missing_error(&location));

@@ -142,7 +142,7 @@ impl JournalCommitter {
         }
     }
 
-    /// A job fails only if this node must not change the tier. The next owner then deletes what it has stored.
+    /// A job fails only before it has stored anything.
     fn finish_upkeep(&mut self, result: Result<Result<Upkeep, TierError>, JoinError>) {
         if let Ok(Ok(upkeep)) = result {
             self.journal.finish_upkeep(upkeep);
@@ -168,9 +168,11 @@ impl JournalCommitter {
     }
 }
 
-/// Runs a background job if this node may change the tier.
+/// Runs a background job if this node may change the tier. A second check after the job could fail transiently, and the
+/// journal would then never delete the copies that the job has stored.
 async fn guard(context: Arc<TierContext>, job: impl Future<Output = Upkeep>) -> Result<Upkeep, TierError> {
-    context.guarded(async { Ok(job.await) }).await
+    context.guarded(async { Ok(()) }).await?;
+    Ok(job.await)
 }
 
 /// Applies a file change to a journal. Returns the path instead if the file must be uploaded first.
