@@ -60,6 +60,12 @@ pub struct SimArgs {
     /// Grow a cluster to five nodes, and aim faults at narrow races in moves, snapshots and forwarding
     #[arg(long, conflicts_with_all = ["classes", "operator", "list", "lasting", "stalled_group", "restore", "kafka"])]
     pub races: bool,
+    /// Corrupt, truncate and remove files and objects of one or three nodes, and check that intact copies survive
+    #[arg(long, conflicts_with_all = [
+        "classes", "operator", "swarm", "list", "lasting", "stalled_group", "races", "restore", "kafka", "writers",
+        "consumers", "upgrade", "multi_shard",
+    ])]
+    pub damage: bool,
     /// Simulate concurrent uploads, crashes between them, incomplete listings, and repeated restores from the bucket
     #[arg(long, conflicts_with_all = ["nodes", "tier", "list", "classes", "trace", "multi_shard", "lasting"])]
     pub restore: bool,
@@ -130,7 +136,7 @@ pub fn run_command(args: &SimArgs) -> ExitCode {
 fn run_all(args: &SimArgs) -> anyhow::Result<ExitCode> {
     let Some(faults) = parse_faults(&args.faults)? else { return Ok(ExitCode::SUCCESS) };
     catch_panics();
-    let is_scripted = args.lasting || args.stalled_group || args.races;
+    let is_scripted = args.lasting || args.stalled_group || args.races || args.damage;
     let is_cluster = args.nodes > 1 || args.multi_shard || is_scripted || args.swarm || args.operator.is_some();
     if is_cluster || args.classes || args.restore || args.kafka || args.writers || args.consumers || args.upgrade {
         return run_scenario(args);
@@ -186,6 +192,7 @@ fn run_scenario(args: &SimArgs) -> anyhow::Result<ExitCode> {
         None if args.lasting => ScenarioKind::Lasting,
         None if args.stalled_group => ScenarioKind::StalledGroup,
         None if args.races => ScenarioKind::Races,
+        None if args.damage => ScenarioKind::Damage,
         None => ScenarioKind::Faults,
     };
     let SimArgs { nodes: nodes_count, minutes, tier: has_tier, kafka: has_kafka, multi_shard: is_multi_shard, .. } =

@@ -66,6 +66,7 @@ mod consumers;
 mod convergence;
 mod copies;
 mod corruption;
+mod damage;
 mod deleted_stream;
 mod disk_full;
 mod divergence;
@@ -213,7 +214,7 @@ enum PendingClusterRequest {
     /// A check-tail request.
     Tail(RequestContext),
     /// A request of a Kafka client.
-    Kafka(Call),
+    Kafka(Call, Option<bit_rot::WantedRecord>),
     /// A request of the workload of consumers and subscriptions.
     Consumer(ConsumerCall),
     /// A request of the operator, or of a joining node, to the controller.

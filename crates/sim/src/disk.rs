@@ -260,7 +260,9 @@ impl Disk {
     fn put_segment(&mut self, segment: SegmentNo, recycled: Option<(SegmentNo, usize)>, header: &[u8]) {
         let file = match recycled.and_then(|(old, zeros_from)| Some((self.names.remove(&old)?, zeros_from))) {
             Some((file, zeros_from)) => {
-                self.files.get_mut(&file).expect("named files exist")[zeros_from..].fill(0);
+                let bytes = self.files.get_mut(&file).expect("named files exist");
+                bytes.truncate(zeros_from);
+                bytes.resize(self.segment_bytes, 0);
                 file
             }
             None => {
@@ -292,7 +294,7 @@ impl Disk {
                 return self.put_table(built, Vec::new());
             }
             TableJob::Merge(job) => {
-                let (built, bytes) = self.merge(&job);
+                let (built, bytes) = self.merge(&job).unwrap_or_default();
                 return self.put_table(built, bytes);
             }
             TableJob::ReplaceList(list) => self.list = Some(list.to_vec()),
@@ -303,15 +305,21 @@ impl Disk {
 
     /// Returns the rows that a merge would write.
     pub(crate) fn merged_rows(&self, job: &MergeJob) -> Vec<Row> {
-        let (Some(built), mut file) = self.merge(job) else { return Vec::new() };
+        let Ok((Some(built), mut file)) = self.merge(job) else { return Vec::new() };
         file.extend_from_slice(&built.bytes);
         let table = Table::open(&file).expect("it was just built");
         let rows = |number| read_block(&table, number, &file).expect("it was just built").rows();
         (0..built.info.blocks_count).flat_map(rows).collect()
     }
 
+    /// Returns the event for a table job that fails, because it reads a corrupt table.
+    pub(crate) fn find_table_failure(&self, job: &TableJob) -> Option<Event> {
+        let TableJob::Merge(job) = job else { return None };
+        self.merge(job).err().map(|reason| Event::TableFailed { is_transient: false, reason })
+    }
+
     /// Returns the output of a merge, and the bytes that precede its final ones.
-    fn merge(&self, job: &MergeJob) -> (Option<BuiltTable>, Vec<u8>) {
+    fn merge(&self, job: &MergeJob) -> Result<(Option<BuiltTable>, Vec<u8>), String> {
         let mut bytes = Vec::new();
         let file = |id: TableId| self.tables.get(&id).map_or(&[][..], Vec::as_slice);
         let read = |table: &Table, at: BlockId| read_block(table, at.block, file(at.table));
@@ -319,7 +327,7 @@ impl Disk {
             bytes.extend(more);
             Ok(())
         });
-        (built.expect("tables on a fault-free disk are intact"), bytes)
+        Ok((built.map_err(|error| error.to_string())?, bytes))
     }
 
     /// Builds the chunks of an upload job and stores them.
@@ -569,6 +577,16 @@ impl Disk {
             file.resize(segment_bytes, 0);
             file[..header.len()].copy_from_slice(header);
         }
+    }
+
+    /// Returns the table list, for injecting corruption.
+    pub(crate) const fn list_mut(&mut self) -> &mut Option<Vec<u8>> {
+        &mut self.list
+    }
+
+    /// Returns the files of the tables, for injecting corruption.
+    pub(crate) const fn tables_mut(&mut self) -> &mut BTreeMap<TableId, Vec<u8>> {
+        &mut self.tables
     }
 
     /// Returns both copies of the active checkpoint, for injecting corruption.

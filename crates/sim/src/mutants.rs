@@ -156,10 +156,9 @@ impl MutantScenario {
             Self::Cluster(operated(Procedure::Backups))
         } else if mutation == Mutation::CleanerKeepsJoinedRecords {
             Self::Cluster(Scenario { has_tier: false, ..cluster })
-        } else if mutation == Mutation::FollowersSkipErasure
-            || INDEX_BUGS.contains(&mutation)
-            || CHUNK_BUGS.contains(&mutation)
-        {
+        } else if DAMAGE_BUGS.contains(&mutation) {
+            Self::Cluster(Scenario { kind: ScenarioKind::Damage, has_tier: true, ..cluster })
+        } else if mutation == Mutation::FollowersSkipErasure {
             Self::Cluster(Scenario { has_tier: true, ..cluster })
         } else if ERASURE_BUGS.contains(&mutation) {
             Self::Erasure
@@ -337,15 +336,16 @@ const SCALE_BUGS: [Mutation; 13] = [
 ];
 /// Maximum number of characters printed of a violation message.
 const MESSAGE_CHARS_MAX: usize = 140;
-/// The bugs that need a corrupt index table.
-const INDEX_BUGS: [Mutation; 4] = [
+/// The bugs that need a damaged index table, chunk or segment.
+const DAMAGE_BUGS: [Mutation; 14] = [
     Mutation::RebuildIndexesOverwritten,
     Mutation::RebuildOmitsRows,
     Mutation::CorruptTableKept,
     Mutation::CorruptTableFreesSegments,
-];
-/// The bugs that need a corrupt or missing chunk.
-const CHUNK_BUGS: [Mutation; 6] = [
+    Mutation::EvictionSkipsVerification,
+    Mutation::OmittedRecordsEvicted,
+    Mutation::ChunkReportNotSent,
+    Mutation::FollowerGivesUpHole,
     Mutation::MergeReportsNoChunk,
     Mutation::ReportedChunkEvicted,
     Mutation::FollowerReleasesChunk,

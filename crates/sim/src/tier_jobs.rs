@@ -70,7 +70,9 @@ impl Disk {
             DiskJob::Prepare { segment, .. } => Event::SegmentReady { segment },
             DiskJob::Remove(_) => Event::SegmentRemoved(Ok(())),
             DiskJob::Checkpoint(_) => Event::CheckpointWritten,
-            DiskJob::Table(job) => Event::TableDone(self.run_table_job(job)),
+            DiskJob::Table(job) => {
+                self.find_table_failure(&job).unwrap_or_else(|| Event::TableDone(self.run_table_job(job)))
+            }
             DiskJob::Tier(job) => Event::Tier(self.run_tier_job(job, tier, fault)?),
         })
     }

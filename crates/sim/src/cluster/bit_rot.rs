@@ -2,19 +2,20 @@
 //!
 //! Any node may have corrupt records, but each record is corrupt on at most one. The checks are:
 //!
-//! - No replica reports a record without an intact copy, unless it is behind, or the run has also lost a disk or
-//!   rewound a group.
+//! - No replica reports a record without an intact copy, unless it has missed the trim of that record or its chunk, or
+//!   the run has also lost a disk or rewound a group.
 //! - Only the corrupt records fail reads.
 //! - After the faults, one pass repairs everything, without the help of a reader.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::ops::Range;
 
+use engine::event::{Op, ReadStart};
 use engine::format::extent::{ExtentHeader, verify_frames};
 use engine::format::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
 use engine::log::{BLOCK_BYTES, SegmentNo};
 use engine::shard::{CorruptRange, LogImage, RepairState, Shard};
-use model::{GroupId, StreamId};
+use model::{GroupId, StreamId, StreamName};
 
 use super::node::ShardFiles;
 use super::scenario::Procedure;
@@ -27,8 +28,30 @@ pub(super) struct BitRot {
     rng: Rng,
     /// The frames that have been corrupted on some node.
     frames: Vec<(GroupId, StreamId, Range<u64>)>,
-    /// The node, the stream and the first record of each range of which a replica found no copy while it was behind.
-    excused: BTreeSet<(usize, usize, u64)>,
+    /// The period in which a node has been behind for a hole, by the node, the stream and the first record of the hole.
+    behind_us: BTreeMap<(usize, StreamName, u64), Range<u64>>,
+}
+
+/// The record that a request needs first.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct WantedRecord {
+    group: GroupId,
+    /// `None` if only the shard knows it, as in a search by time or a pass of key compaction.
+    seq_num: Option<u64>,
+}
+
+impl WantedRecord {
+    /// Returns `None` if the request belongs to no group.
+    pub(super) fn of(op: &Op) -> Option<Self> {
+        let seq_num = if let Op::Read(read) = op
+            && let ReadStart::SeqNum(seq_num) = read.start
+        {
+            Some(seq_num)
+        } else {
+            None
+        };
+        Some(Self { group: op.replica_group()?, seq_num })
+    }
 }
 
 /// A bit that could be flipped, and the frames that it would make unreadable.
@@ -43,7 +66,7 @@ impl Cluster {
     pub(super) fn start_bit_rot(&mut self, seed: u64) {
         if seed % 2 == 1 {
             self.bit_rot =
-                Some(BitRot { rng: Rng::new(seed ^ 0xb17_207), frames: Vec::new(), excused: BTreeSet::new() });
+                Some(BitRot { rng: Rng::new(seed ^ 0xb17_207), frames: Vec::new(), behind_us: BTreeMap::new() });
             for node in &mut self.nodes {
                 node.config.scrub_interval_s = SCRUB_INTERVAL_S;
                 node.config.checkpoint_log_bytes = CHECKPOINT_LOG_BYTES;
@@ -67,8 +90,10 @@ impl Cluster {
     }
 
     /// Returns true if a request may fail, because it needs a corrupt record whose other copies are unreachable.
-    pub(super) fn may_fail_for_rot(&self) -> bool {
-        self.has_faults && self.counts.rotted_bits > 0
+    pub(super) fn may_fail_for_rot(&self, WantedRecord { group, seq_num }: WantedRecord) -> bool {
+        let mut frames = self.bit_rot.iter().flat_map(|rot| &rot.frames);
+        let is_wanted = |seq_nums: &Range<u64>| seq_num.is_none_or(|seq_num| seq_nums.contains(&seq_num));
+        self.has_faults && frames.any(|(of_group, _, seq_nums)| *of_group == group && is_wanted(seq_nums))
     }
 
     /// Waits until the scrubbers have repaired all corruption. The pass after that must find none.
@@ -119,23 +144,42 @@ impl Cluster {
         }
     }
 
-    /// Returns true if a node may find no copy of a range, because it was behind at the time: the other replicas may
-    /// have trimmed the records, or evicted them to a chunk that the node does not know yet.
+    /// Returns true if a node may find no copy of a range, because it is or has just been behind for all of its holes.
     fn excuse_hole(&mut self, node: usize, range: &CorruptRange) -> bool {
-        let is_stream = |at: &usize| Some(range.basin) == self.basin && self.target(*at).stream == range.stream;
-        // Only the basic clients record what they have trimmed.
-        let Some(stream) = (0..self.streams.len()).find(is_stream) else { return true };
-        if range.holes.iter().all(|hole| hole.start < self.streams[stream].trimmed) {
-            return true;
-        }
-        let group = self.target(stream).group;
-        let applied = |node| self.replica(node, group).map(|replica| replica.applied_index);
-        let may_lack_chunk =
-            self.scenario.has_tier && (0..self.nodes.len()).any(|other| applied(other) > applied(node));
-        let Some(BitRot { excused, .. }) = &mut self.bit_rot else { return false };
-        let hole = (node, stream, range.seq_nums.start);
-        excused.extend(may_lack_chunk.then_some(hole));
-        excused.contains(&hole)
+        range.holes.iter().all(|hole| {
+            let is_behind = self.is_behind_for(node, hole);
+            let now_us = self.now_us;
+            let Some(BitRot { behind_us, .. }) = &mut self.bit_rot else { return false };
+            let key = (node, range.stream.clone(), hole.start);
+            if is_behind {
+                behind_us.entry(key.clone()).or_insert(now_us..now_us).end = now_us;
+            }
+            // The pause between two attempts doubles, so the next one is about as far away as the first.
+            behind_us.get(&key).is_some_and(|period| now_us < period.end + (period.end - period.start) + RETRY_US_MAX)
+        })
+    }
+
+    /// Returns true if another replica has deleted the corrupt records of a hole, or has them in a chunk that the node
+    /// does not list yet.
+    fn is_behind_for(&self, node: usize, hole: &Range<u64>) -> bool {
+        let frames = self.bit_rot.iter().flat_map(|rot| &rot.frames);
+        frames.filter(|(.., seq_nums)| seq_nums.contains(&hole.start)).any(|&(group, stream, _)| {
+            let is_live =
+                |shard: &Shard| shard.trim_points(group).any(|(id, point)| id == stream && point <= hole.start);
+            let has_replica = |shard: &&Shard| shard.replica_reports().any(|replica| replica.group == group);
+            let replicas = (0..self.nodes.len()).flat_map(|other| self.machines(other)).filter(has_replica);
+            if !replicas.into_iter().all(is_live) {
+                return true;
+            }
+            let listed = |node: usize| -> Vec<_> {
+                let lists = self.nodes[node].directory.shards.iter().map(|files| files.disk.known_chunks.chunks(group));
+                lists.flat_map(|list| list.iter().copied().collect::<Vec<_>>()).collect()
+            };
+            let own = listed(node);
+            let unknown = (0..self.nodes.len()).flat_map(listed).filter(|chunk| !own.contains(chunk));
+            let mut rows = unknown.flat_map(|chunk| self.tier.chunks.read_rows(group, &chunk).unwrap_or_default());
+            rows.any(|row| row.key.stream == stream && row.covers(hole.start))
+        })
     }
 
     fn flip_checkpointed_bit(&mut self) {
@@ -195,6 +239,8 @@ fn choose_target(disk: &Disk, rng: &mut Rng) -> Option<Target> {
 }
 
 const INTERVAL_US: u64 = 400_000;
+/// The time in which a node that has caught up repeats a recent attempt, also through a few faults.
+const RETRY_US_MAX: u64 = 10_000_000;
 const SCRUB_INTERVAL_S: u32 = 10;
 const CHECKPOINT_LOG_BYTES: u64 = 1 << 20;
 const REPAIR_US_MAX: u64 = 180_000_000;

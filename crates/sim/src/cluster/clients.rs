@@ -192,7 +192,7 @@ impl Cluster {
             PendingClusterRequest::ReadIndex(read_token, op) => self.on_read_index(node, read_token, *op, reply),
             PendingClusterRequest::Token(pending_op) => self.on_token_reply(node, pending_op, reply),
             PendingClusterRequest::Tail(context) => self.on_tail_reply(node, context, &reply),
-            PendingClusterRequest::Kafka(call) => self.on_kafka_reply(call, reply),
+            PendingClusterRequest::Kafka(call, wanted) => self.on_kafka_reply(call, wanted, reply),
             PendingClusterRequest::Consumer(call) => self.on_consumer_reply(node, call, reply),
             PendingClusterRequest::Command(request) => self.on_command_reply(node, &request, reply),
         }
@@ -209,7 +209,7 @@ impl Cluster {
                 PendingClusterRequest::Input(context) => self.on_input_lost(context.client, token),
                 PendingClusterRequest::Lease(pending_op) => self.on_lease_reply_lost(&pending_op),
                 PendingClusterRequest::Read(context) => self.reconnect_reader(context.client),
-                PendingClusterRequest::Kafka(call) => self.on_kafka_reply_lost(call),
+                PendingClusterRequest::Kafka(call, _) => self.on_kafka_reply_lost(call),
                 PendingClusterRequest::Fenced(..)
                 | PendingClusterRequest::Idempotent(_)
                 | PendingClusterRequest::ReadIndex(..)
@@ -336,6 +336,11 @@ impl Cluster {
             self.run_for(50_000)?;
         }
         Err(violation!("no node served {op:?} within ten seconds; the last node and its reply: {last:?}"))
+    }
+
+    /// Sends a request once to the leader of a group. Returns `None` if there is no leader, or no reply in time.
+    pub(super) fn call_leader(&mut self, group: GroupId, op: Op) -> Result<Option<Reply>, ScenarioViolation> {
+        self.leader_of(group).map_or(Ok(None), |node| self.call(node, Destination::Local(None), op))
     }
 
     /// Sends a request, and runs until its reply arrives or [`CALL_US_MAX`] have passed.

@@ -105,7 +105,7 @@ impl Cluster {
         // Readers legitimately wait at the tail, and marker tasks for the next transaction.
         let mut open = self.pending.iter().filter(|(_, pending_request)| {
             !matches!(pending_request, PendingClusterRequest::Read(_) | PendingClusterRequest::ReadIndex(..))
-                && !matches!(pending_request, PendingClusterRequest::Kafka(call) if call.is_long_poll())
+                && !matches!(pending_request, PendingClusterRequest::Kafka(call, _) if call.is_long_poll())
         });
         if let Some((token, pending_request)) = open.next() {
             return Err(violation!("request {token} to node {} never got a reply: {pending_request:?}", token >> 48));

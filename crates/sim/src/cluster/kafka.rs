@@ -4,6 +4,7 @@ use engine::event::{HOME_NODE, Op, Reply};
 use model::config::BasinConfig;
 use model::{BasinName, Failure, GroupId, Holder, Unavailable};
 
+use super::bit_rot::WantedRecord;
 use super::layout::NODE_SHARDS_MAX;
 use super::worker::{ClientRequest, Destination};
 use super::{Actor, Cluster, NodeEvent, PendingClusterRequest};
@@ -50,7 +51,7 @@ impl Cluster {
             }
             let token = self.next_token(node);
             let destination = Destination::Local(Some(HOME_NODE));
-            self.pending.insert(token, PendingClusterRequest::Kafka(call));
+            self.pending.insert(token, PendingClusterRequest::Kafka(call, WantedRecord::of(&op)));
             if self.has_faults && self.rng.one_in(50) {
                 // The client gives up on a slow connection, whose request still arrives.
                 let request = ClientRequest { token, destination, op };
@@ -70,14 +71,19 @@ impl Cluster {
                 let request = self.kafka.as_mut().and_then(|workload| workload.poll_compactor(self.now_us, compactor));
                 let Some((call, op)) = request else { continue };
                 let token = self.next_token(node);
-                self.pending.insert(token, PendingClusterRequest::Kafka(call));
+                self.pending.insert(token, PendingClusterRequest::Kafka(call, WantedRecord::of(&op)));
                 self.send_to_shard(node, shard, token, None, op);
             }
         }
     }
 
-    pub(super) fn on_kafka_reply(&mut self, call: Call, reply: Reply) -> Result<(), ScenarioViolation> {
-        if matches!(reply, Reply::Failed(Failure::Corrupt(_))) && self.may_fail_for_rot() {
+    pub(super) fn on_kafka_reply(
+        &mut self,
+        call: Call,
+        wanted: Option<WantedRecord>,
+        reply: Reply,
+    ) -> Result<(), ScenarioViolation> {
+        if matches!(reply, Reply::Failed(Failure::Corrupt(_))) && wanted.is_some_and(|it| self.may_fail_for_rot(it)) {
             // The client retries, as after any other failure.
             self.on_kafka_reply_lost(call);
             return Ok(());
@@ -87,7 +93,7 @@ impl Cluster {
 
     pub(super) fn on_kafka_reply_lost(&mut self, call: Call) {
         let reply = Reply::Failed(Unavailable::LeaderUnreachable.into());
-        self.on_kafka_reply(call, reply).expect("an unknown outcome violates no rule");
+        self.on_kafka_reply(call, None, reply).expect("an unknown outcome violates no rule");
     }
 
     /// Verifies that the clients finish their work once the faults have ended, and then stops them.

@@ -6,7 +6,7 @@ use engine::allowances::Ledger;
 use engine::event::{Effects, Now};
 use engine::forwarding::TICK_US;
 use engine::log::{Geometry, Lsn, SegmentNo};
-use engine::shard::{ErasureDeadline, NodeMembership, RecoveryError, RecoverySummary, Shard, ShardConfig};
+use engine::shard::{ErasureDeadline, NodeMembership, RecoveryError, RecoverySummary, Remedy, Shard, ShardConfig};
 use model::placement::Placement;
 use model::{FeatureLevel, GroupId, NodeId, NodeLevel, ShardId};
 use replication::control::{ClusterMap, DriveState, InitialMember, METADATA_ELECTION_WAIT_MS, NodeFacts, next_epoch};
@@ -369,8 +369,14 @@ impl Cluster {
     fn recover_shards(&mut self, node: usize) -> Result<(Vec<RunningShard>, Option<Ledger>), RecoveryError> {
         let mut ledger = self.new_ledger(node);
         let mut recovered = self.read_logs(node, ledger.as_ref());
-        if self.nodes[node].directory.is_corrupt && recovered.as_ref().is_err_and(|error| error.is_skippable) {
-            self.move_to_next_epoch(node);
+        for is_in_new_epoch in [false, true] {
+            let error = recovered.as_ref().err().filter(|_| self.nodes[node].directory.is_corrupt);
+            match error.and_then(|error| error.remedy(is_in_new_epoch)) {
+                Some(Remedy::NewEpoch) => self.move_to_next_epoch(node),
+                // Only nodes with one shard get such damage.
+                Some(Remedy::SetLogAside) => self.set_log_aside(node),
+                None => break,
+            }
             recovered = self.read_logs(node, ledger.as_ref());
         }
         let mut shards = Vec::new();
@@ -390,6 +396,12 @@ impl Cluster {
             shards.push(RunningShard::new(Some(machine), drive));
         }
         Ok((shards, ledger))
+    }
+
+    fn set_log_aside(&mut self, node: usize) {
+        self.note(node, format_args!("sets its log aside"));
+        let files = std::mem::replace(&mut self.nodes[node].directory.shards[0], ShardFiles::empty());
+        self.oracle.lost_logs.extend([(self.nodes[node].id(), files.durable_log)]);
     }
 
     /// Recovers each shard, unless its drive is absent.

@@ -42,6 +42,8 @@ pub(crate) enum ScenarioKind {
     StalledGroup,
     /// See [`races`](super::races).
     Races,
+    /// See [`damage`](super::damage).
+    Damage,
 }
 
 /// The procedures that a seed of the swarm has drawn.
@@ -87,6 +89,8 @@ impl Scenario {
             ScenarioKind::Swarm(_) => return self.draw_swarm(seed),
             ScenarioKind::Lasting | ScenarioKind::StalledGroup => nodes_count.clamp(3, INITIAL_MEMBERS_MAX),
             ScenarioKind::Races => INITIAL_MEMBERS_MAX,
+            ScenarioKind::Damage if nodes_count == 1 => 1,
+            ScenarioKind::Damage => 3,
         };
         let kind = if grows { ScenarioKind::Operator(Procedure::Grow) } else { kind };
         let has_tier = has_tier || kind == ScenarioKind::Lasting || self.has(Procedure::Copies);
@@ -123,9 +127,11 @@ impl Scenario {
         let procedures = match self.kind {
             ScenarioKind::Operator(procedure) => [Some(procedure), None, None, None],
             ScenarioKind::Swarm(procedures) => procedures,
-            ScenarioKind::Faults | ScenarioKind::Lasting | ScenarioKind::StalledGroup | ScenarioKind::Races => {
-                [None; 4]
-            }
+            ScenarioKind::Faults
+            | ScenarioKind::Lasting
+            | ScenarioKind::StalledGroup
+            | ScenarioKind::Races
+            | ScenarioKind::Damage => [None; 4],
         };
         procedures.into_iter().flatten()
     }
@@ -174,7 +180,7 @@ impl Scenario {
             _ if self.is_large() => 10,
             _ if self.has(Procedure::Drives) => 8,
             _ if self.is_multi_shard => 4,
-            ScenarioKind::Faults | ScenarioKind::Operator(_) | ScenarioKind::Swarm(_) => 2,
+            ScenarioKind::Faults | ScenarioKind::Operator(_) | ScenarioKind::Swarm(_) | ScenarioKind::Damage => 2,
         }
     }
 
@@ -211,6 +217,7 @@ impl fmt::Display for Scenario {
             ScenarioKind::Lasting => f.write_str(" --lasting")?,
             ScenarioKind::StalledGroup => f.write_str(" --stalled-group")?,
             ScenarioKind::Races => f.write_str(" --races")?,
+            ScenarioKind::Damage => f.write_str(" --damage")?,
         }
         let flags = [
             (self.has_tier, "tier"),

@@ -13,7 +13,7 @@ use model::GroupId;
 use super::formats::Artifact;
 use super::move_steps::MoveStep;
 use super::scenario::{Scenario, ScenarioKind};
-use super::{CheckInterval, Cluster, lasting, races, stalled_group};
+use super::{CheckInterval, Cluster, damage, lasting, races, stalled_group};
 use crate::bucket::TierCounts;
 use crate::kafka::{KafkaCounts, KafkaWorkload};
 use crate::run::{catch, print_speed};
@@ -152,6 +152,12 @@ counts! {
     corruptions,
     /// Bits that have flipped in old records.
     rotted_bits,
+    /// Faults of the damage scenario in local files, and in the bucket.
+    files_damaged,
+    objects_damaged,
+    /// Records whose last intact copy such a fault has destroyed.
+    last_copies_damaged,
+    ranges_marked_lost,
     /// Chunks stored in the tier.
     chunks,
     tier_reads,
@@ -179,6 +185,7 @@ impl Scenario {
                 ScenarioKind::Lasting => lasting::run(&mut cluster, seed),
                 ScenarioKind::StalledGroup => stalled_group::run(&mut cluster),
                 ScenarioKind::Races => races::run(&mut cluster),
+                ScenarioKind::Damage => damage::run(&mut cluster),
             }?;
             cluster.check_all_shards()
         })
@@ -374,6 +381,11 @@ impl ClusterCounts {
              records corrupted",
             self.rotted_bits
         );
+        let Self { files_damaged, objects_damaged, last_copies_damaged, ranges_marked_lost, .. } = self;
+        if files_damaged + objects_damaged > 0 {
+            println!("{files_damaged} files and {objects_damaged} objects damaged");
+            println!("{last_copies_damaged} records left without a copy, {ranges_marked_lost} ranges marked as lost");
+        }
         if self.drives_failed > 0 {
             println!("{} drives failed, {} replaced", self.drives_failed, self.drives_replaced);
         }

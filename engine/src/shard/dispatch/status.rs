@@ -3,6 +3,7 @@
 use bytes::Bytes;
 
 use crate::format::codec::{Reader, Writer};
+use crate::log::SegmentNo;
 use crate::shard::groups::group::Group;
 use crate::shard::log::space::cleaner_reserve_bytes;
 use crate::shard::raft::status::{ReplicationStatus, SnapshotProgress};
@@ -133,6 +134,12 @@ impl Shard {
         let mut ranges = self.dispatcher.repairs.describe(&self.groups);
         ranges.extend(self.dispatcher.unindexed_ranges(&self.groups));
         ranges
+    }
+
+    /// Returns the written segments that are neither evicted nor free, for the simulator's oracle.
+    pub fn local_segments(&self) -> impl Iterator<Item = SegmentNo> {
+        let segments = self.log.segments();
+        segments.written_from(SegmentNo(0)).filter(|segment| segments.is_local(*segment))
     }
 
     /// Encodes the progress of the scrubber and the unrepaired ranges. The driver saves them whenever
