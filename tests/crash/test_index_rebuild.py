@@ -1,5 +1,6 @@
 """A single server rebuilds a damaged index table from its segments."""
 
+import functools
 import os
 
 import pytest
@@ -26,6 +27,10 @@ DAMAGES = {
 
 
 @pytest.mark.full
+def is_replaced(table):
+    return not table.exists() and any(table.parent.glob("*.tbl"))
+
+
 def test_a_server_rebuilds_a_table_that_was_damaged_while_it_was_stopped(tmp_path):
     with Millrace(tmp_path / "data", arguments=ARGUMENTS) as server:
         basin = raw_http.Basin(server.target, "some-basin")
@@ -50,6 +55,5 @@ def test_a_server_rebuilds_a_table_that_was_damaged_while_it_was_stopped(tmp_pat
             damage(table)
             server.start()
             wait_until(lambda: all(map(has_its_record, names)), f"the records are readable after {description}")
-            is_replaced = lambda table=table: {*server.data.glob("log/00/*.tbl")} - {table} and not table.exists()
-            wait_until(is_replaced, f"the table is replaced after {description}")
+            wait_until(functools.partial(is_replaced, table), f"the table is replaced after {description}")
             wait_until(lambda: server.metric("millrace_shard_tables_corrupt") == 0, "the rebuild has ended")
