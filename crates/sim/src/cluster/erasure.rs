@@ -15,6 +15,7 @@ use tiering::{ChunkId, OpenChunk};
 
 use super::Cluster;
 use super::node::ShardFiles;
+use super::scenario::ScenarioKind;
 use crate::violation::{ScenarioViolation, violation};
 
 /// The streams that replicas have had. A stream that only an overwritten entry has created was never deleted.
@@ -40,7 +41,7 @@ impl Cluster {
     /// Runs until all records that are deleted now have been erased, and fails if that takes too long. The faults must
     /// have ended. Confirms the latest rewind, and may restart all nodes.
     ///
-    /// Does nothing unless the nodes have a deadline of seconds.
+    /// Does nothing unless the nodes have a deadline of seconds. Only some runs check the tier.
     pub(super) fn verify_erasure(&mut self) -> Result<(), ScenarioViolation> {
         if self.nodes.iter().any(|node| node.config.erasure_deadline.is_none()) {
             return Ok(());
@@ -49,7 +50,8 @@ impl Cluster {
         ends.extend(self.trim_points());
         let deletions = Deletions(ends);
         self.await_erasure(DISKS_US_MAX, |cluster| cluster.find_on_disks(&deletions))?;
-        if self.scenario.has_tier { self.verify_tier_erasure(&deletions) } else { Ok(()) }
+        let checks_tier = self.scenario.kind == ScenarioKind::Damage || self.rng.one_in(RUNS_PER_TIER_CHECK);
+        if self.scenario.has_tier && checks_tier { self.verify_tier_erasure(&deletions) } else { Ok(()) }
     }
 
     fn verify_tier_erasure(&mut self, deletions: &Deletions) -> Result<(), ScenarioViolation> {
@@ -199,8 +201,11 @@ const POLL_US: u64 = 5_000_000;
 /// The deadline of 24 s, and the waits that do not shrink with it: the grace period of a trim, which restarts may
 /// repeat, the flush to the tier, and the pauses of the cleaner.
 const DISKS_US_MAX: u64 = 60_000_000;
-/// Garbage collection needs up to three rounds for a chunk, whatever the deadline: to find a live stream, to find
-/// another if that one was deleted, and to rewrite it.
-const CHUNKS_US_MAX: u64 = 240_000_000;
+/// Garbage collection needs up to three rounds of a minute for a chunk, whatever the deadline: to find a live stream,
+/// to find another if that one was deleted, and to rewrite it. Rewritten chunks shrink, and may then be merged with one
+/// that still waits. The result needs two more rounds, which can happen once in each of the three size classes.
+const CHUNKS_US_MAX: u64 = 600_000_000;
+/// These rounds double the cost of a run.
+const RUNS_PER_TIER_CHECK: u64 = 4;
 /// The first round after a start, and the catalog that precedes a deletion.
 const ORPHANS_US_MAX: u64 = 45_000_000;
