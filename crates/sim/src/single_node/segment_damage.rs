@@ -29,7 +29,7 @@ impl SegmentDamage {
         let segments = disk.segments();
         let current = geometry.segment(oracle.end());
         let any = *segments.get(rng.index(segments.len().max(1)))?;
-        let segment = rng.pick(&[any, current, SegmentNo(current.0 + 1)]);
+        let segment = rng.pick(&[any, current, current, SegmentNo(current.0 + 1)]);
         let header = disk.file_mut(segment)?[..BLOCK_BYTES].to_vec();
         let start = geometry.start(segment);
         // A crash can leave a torn first extent, which a truncation makes indistinguishable from a durable one.
@@ -50,6 +50,8 @@ impl SegmentDamage {
             BLOCK_BYTES as u64 * rng.between(1, 2),
             rng.below(geometry.segment_bytes),
             near_end[near_end.len() - 1 - rng.index(near_end.len().min(5))],
+            // Only the size of the file distinguishes a cut in the last extent from a torn write.
+            near_end[near_end.len().saturating_sub(2)],
         ];
         let len = rng.pick(&choices);
         let removed = file.split_off(usize::try_from(len).expect("segments fit memory"));

@@ -38,6 +38,8 @@ pub(super) struct SimJournal {
     files: Disk,
     /// True if the next start abandons the history in the tier, as `--accept-data-loss` does.
     accepts_data_loss: bool,
+    /// The tier answers none of the shard's jobs before this time.
+    tier_stalled_until_us: u64,
 }
 
 pub(super) struct SimOwner {
@@ -96,7 +98,7 @@ type Confirms = bool;
 
 impl SimJournal {
     pub(super) fn new() -> Self {
-        Self { owner: 0, epoch: 0, files: Disk::new(SEGMENT_BYTES), accepts_data_loss: false }
+        Self { owner: 0, epoch: 0, files: Disk::new(SEGMENT_BYTES), accepts_data_loss: false, tier_stalled_until_us: 0 }
     }
 }
 
@@ -140,10 +142,13 @@ impl ClassSim {
         self.journal(NAME_SHARD).files.clone()
     }
 
-    /// Restarts the shard that has the names on an old copy of its disk, and keeps that history.
+    /// Restarts the shard that has the names on an old copy of its disk, and keeps that history. The tier is slow
+    /// at first, so that requests arrive before the shard has adopted its claims.
     pub(super) fn rewind_name_shard(&mut self, copy: Disk) {
         self.close_shard(NAME_SHARD);
+        let stalled_until_us = self.now_us + 2 * OPEN_US + self.rng.below(PAUSE_US);
         let journal = self.journal(NAME_SHARD);
+        journal.tier_stalled_until_us = stalled_until_us;
         journal.files = copy;
         journal.accepts_data_loss = true;
     }
@@ -423,7 +428,8 @@ impl ClassSim {
     }
 
     fn start_io(&mut self, id: SimOwnerId, work: DiskJob) {
-        let after_us = self.rng.delay_us(ROUND_US);
+        let from_us = if matches!(work, DiskJob::Tier(_)) { self.journal(id).tier_stalled_until_us } else { 0 };
+        let after_us = from_us.saturating_sub(self.now_us) + self.rng.delay_us(ROUND_US);
         let incarnation = self.incarnation(id);
         let work_id = incarnation.disk.submit(work.clone());
         match work {
