@@ -43,7 +43,7 @@ impl Workload {
     }
 
     /// Returns true unless the records have been marked as lost.
-    pub(super) fn has_live_records(&self, stream: usize, seq_nums: &Range<u64>) -> bool {
+    pub(super) fn has_unmarked_records(&self, stream: usize, seq_nums: &Range<u64>) -> bool {
         let is_marked = |seq_num| self.marked.iter().any(|(other, range)| *other == stream && range.contains(&seq_num));
         !seq_nums.clone().all(is_marked)
     }
