@@ -42,6 +42,9 @@ def test_one_seed_violates_no_invariant(arguments):
         "--tier --minutes 1 --seeds 1..6",
         # A read error ends while an upload leaves its records out.
         "--tier --minutes 2 --seed 65",
+        "--damage --minutes 1 --seeds 1..6",
+        "--damage --tier --minutes 1 --seeds 1..11 --twice",
+        "--damage --nodes 3 --tier --minutes 1 --seeds 4..8",
         "--nodes 3 --minutes 1 --seeds 1..6",
         "--nodes 3 --tier --minutes 1 --seeds 2..4",
         "--operator grow --nodes 5 --multi-shard --tier --seeds 1..2 --minutes 1",

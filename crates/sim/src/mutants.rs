@@ -156,6 +156,8 @@ impl MutantScenario {
             Self::Cluster(operated(Procedure::Backups))
         } else if mutation == Mutation::CleanerKeepsJoinedRecords {
             Self::Cluster(Scenario { has_tier: false, ..cluster })
+        } else if matches!(mutation, Mutation::RebuildOmitsRows | Mutation::CorruptTableKept) {
+            Self::Cluster(Scenario { kind: ScenarioKind::Damage, nodes_count: 1, has_tier: false, ..cluster })
         } else if DAMAGE_BUGS.contains(&mutation) {
             Self::Cluster(Scenario { kind: ScenarioKind::Damage, has_tier: true, ..cluster })
         } else if mutation == Mutation::FollowersSkipErasure {
@@ -337,10 +339,8 @@ const SCALE_BUGS: [Mutation; 13] = [
 /// Maximum number of characters printed of a violation message.
 const MESSAGE_CHARS_MAX: usize = 140;
 /// The bugs that need a damaged index table, chunk or segment.
-const DAMAGE_BUGS: [Mutation; 14] = [
+const DAMAGE_BUGS: [Mutation; 12] = [
     Mutation::RebuildIndexesOverwritten,
-    Mutation::RebuildOmitsRows,
-    Mutation::CorruptTableKept,
     Mutation::CorruptTableFreesSegments,
     Mutation::EvictionSkipsVerification,
     Mutation::OmittedRecordsEvicted,

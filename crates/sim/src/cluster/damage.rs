@@ -12,6 +12,7 @@ use engine::shard::{ErasureDeadline, LogImage, RepairState, Shard};
 use model::{Failure, GroupId};
 
 use self::census::{Census, Record};
+use self::faults::OriginalChunk;
 use self::oracle::CopyOracle;
 use self::workload::{STREAMS_COUNT, Workload};
 use super::lasting::Outage;
@@ -31,6 +32,8 @@ struct DamageScenario<'a> {
     census: Census,
     oracle: CopyOracle,
     nodes_with_damaged_tables: BTreeSet<usize>,
+    /// The chunks that this round has damaged.
+    originals: Vec<OriginalChunk>,
 }
 
 /// Runs one seed on a cluster that has not started yet.
@@ -52,6 +55,7 @@ pub(super) fn run(cluster: &mut Cluster) -> Result<(), ScenarioViolation> {
         census: Census::default(),
         oracle: CopyOracle::default(),
         nodes_with_damaged_tables: BTreeSet::new(),
+        originals: Vec::new(),
     }
     .run()
 }
@@ -66,6 +70,10 @@ impl DamageScenario<'_> {
                 _ => self.damage_running_nodes()?,
             }
             self.scrub()?;
+            if self.put_objects_back() {
+                self.await_state(Self::describe_false_hole)?;
+                self.scrub()?;
+            }
             self.give_up_named_records()?;
             self.await_replicas()?;
         }
@@ -166,8 +174,9 @@ impl DamageScenario<'_> {
         let started_ms: Vec<_> = (0..cluster.nodes.len()).map(|node| cluster.now(node).wall_ms).collect();
         (0..cluster.nodes.len()).for_each(|node| cluster.send_to_shard(node, 0, 0, None, Op::StartScrub));
         self.await_state(|scenario| {
+            let has_holes = !scenario.named_holes().is_empty();
             let mut shards = scenario.shards();
-            shards.find_map(|(node, shard)| describe_open_repair(node, shard, started_ms[node]))
+            shards.find_map(|(node, shard)| describe_open_repair(node, shard, started_ms[node], has_holes))
         })?;
         self.verify_reads()
     }
@@ -287,6 +296,13 @@ impl DamageScenario<'_> {
         (0..self.cluster.nodes.len()).flat_map(|node| self.cluster.machines(node).map(move |shard| (node, shard)))
     }
 
+    /// Describes a named hole with a record that must not be lost.
+    fn describe_false_hole(&self) -> Option<String> {
+        let holes = self.named_holes().into_iter();
+        let records = holes.flat_map(|(stream, seq_nums)| self.workload.records_in(stream, seq_nums));
+        self.oracle.check_may_be_lost(records).err().map(|problem| problem.to_string())
+    }
+
     /// Returns the ranges of which some shard has tried all copies in vain, with their streams.
     fn named_holes(&self) -> Vec<(usize, Range<u64>)> {
         let ranges = self.shards().flat_map(|(_, shard)| shard.corrupt_ranges());
@@ -300,7 +316,7 @@ impl DamageScenario<'_> {
 }
 
 /// Describes the work of a shard that has not ended in a repair or a named hole yet.
-fn describe_open_repair(node: usize, shard: &Shard, started_ms: u64) -> Option<String> {
+fn describe_open_repair(node: usize, shard: &Shard, started_ms: u64, has_holes: bool) -> Option<String> {
     let stats = shard.stats();
     let is_open = |state| !matches!(state, RepairState::Repaired | RepairState::NoCopy);
     if stats.scrub.verified_ms < started_ms {
@@ -308,10 +324,8 @@ fn describe_open_repair(node: usize, shard: &Shard, started_ms: u64) -> Option<S
     } else if stats.tables_corrupt_count > 0 {
         Some(format!("node {node} has not rebuilt its index table"))
     } else {
-        // A range that shares its segment with a hole stays there for as long as the hole.
-        let ranges = shard.corrupt_ranges();
-        let has_holes = ranges.iter().any(|range| range.state == RepairState::NoCopy);
-        let open = ranges.into_iter().find(|range| is_open(range.state) && !has_holes)?;
+        // A hole keeps its segment, with any other corrupt ranges in it.
+        let open = shard.corrupt_ranges().into_iter().find(|range| is_open(range.state) && !has_holes)?;
         Some(format!("node {node} has not repaired {open:?}"))
     }
 }

@@ -122,6 +122,11 @@ impl Census {
         }
     }
 
+    pub(super) fn on_chunk_restored(&mut self, group: GroupId, id: ChunkId) {
+        self.damaged_chunks.remove(&(group, id));
+        self.chunk_frames.remove(&(group, id));
+    }
+
     pub(super) fn damaged_chunks(&self) -> BTreeSet<(GroupId, ChunkId)> {
         self.damaged_chunks.clone()
     }

@@ -1,16 +1,25 @@
 //! The faults of the damage scenario: flipped bits, truncations and removals, in every kind of file and object.
 
+use bytes::Bytes;
 use engine::format::frame::FRAME_HEADER_BYTES;
 use engine::log::{BLOCK_BYTES, Geometry, SegmentNo};
 use engine::shard::{LogImage, Shard};
 use model::GroupId;
-use tiering::{Chunk, HEADER_BYTES};
+use tiering::{Chunk, ChunkId, HEADER_BYTES};
 
 use super::DamageScenario;
 use super::census::{Copies, FramePlace, Record};
 use crate::cluster::{SEGMENT_BYTES, to_usize};
 use crate::rng::Rng;
 use crate::violation::ScenarioViolation;
+
+/// The intact object of a chunk, and its records.
+pub(super) struct OriginalChunk {
+    group: GroupId,
+    id: ChunkId,
+    object: Bytes,
+    records: Vec<Record>,
+}
 
 /// A change to the bytes of a file or an object.
 #[derive(Debug, Clone, Copy)]
@@ -48,7 +57,11 @@ impl DamageScenario<'_> {
     pub(super) fn inject_fault(&mut self) -> Result<(), ScenarioViolation> {
         self.check_last_copies()?;
         let before = self.take_census();
-        let Some(copies) = before.values().nth(self.cluster.rng.index(before.len().max(1))) else { return Ok(()) };
+        // Most records are only in the tier, where a fault leaves nothing to repair.
+        let rng = &mut self.cluster.rng;
+        let candidates_count = rng.pick(&[1, 8, 8]);
+        let candidates = (0..candidates_count).filter_map(|_| before.values().nth(rng.index(before.len().max(1))));
+        let Some(copies) = candidates.max_by_key(|copies| copies.count()) else { return Ok(()) };
         let node = self.cluster.rng.index(self.cluster.nodes.len());
         let place = copies.disks.get(&node).copied();
         match self.cluster.rng.below(12) {
@@ -96,6 +109,25 @@ impl DamageScenario<'_> {
         let offset = frames.start + self.cluster.rng.index(frames.len().div_ceil(2));
         self.apply_to_chunk(*group, chunk, Damage::Flip(offset));
         self.observe_fault(&before);
+    }
+
+    /// Sometimes restores the objects of the damaged chunks, as an operator does who has a copy of the bucket. Their
+    /// records must then be readable. Returns true if it has restored any.
+    pub(super) fn put_objects_back(&mut self) -> bool {
+        let originals = std::mem::take(&mut self.originals);
+        // Erasure replaces a corrupt chunk without waiting for the operator.
+        let erases_often = self.cluster.nodes[0].config.erasure_deadline.is_some();
+        if originals.is_empty() || erases_often || self.cluster.rng.one_in(2) {
+            return false;
+        }
+        for OriginalChunk { group, id, object, records } in originals {
+            self.cluster.note(0, format_args!("and all others see the intact {id:?} of {group:?} again"));
+            self.cluster.tier.chunks.delete(group, id);
+            self.cluster.tier.chunks.put(group, id, object);
+            self.census.on_chunk_restored(group, id);
+            self.oracle.on_copies_restored(&records);
+        }
+        true
     }
 
     /// Returns a record of which no fault has damaged any copy.
@@ -204,10 +236,13 @@ impl DamageScenario<'_> {
         }
         let frames = self.frames_range(group, chunk);
         let affects_frames = !matches!(damage, Damage::Flip(offset) if !frames.contains(&offset));
+        let census = self.take_census().into_iter();
+        let records = census.filter(|(_, copies)| copies.chunks.contains(&(group, *chunk))).map(|(record, _)| record);
         let store = &mut self.cluster.tier.chunks;
         let Ok(object) = store.get_range(group, chunk.id, 0..chunk.bytes) else { return };
         store.delete(group, chunk.id);
         damage.apply(object.to_vec()).into_iter().for_each(|object| store.put(group, chunk.id, object));
+        self.originals.push(OriginalChunk { group, id: chunk.id, object, records: records.collect() });
         self.census.on_chunk_damaged(group, chunk.id, affects_frames);
         self.cluster.counts.objects_damaged += 1;
         self.cluster.note(0, format_args!("and all others see {damage:?} in {chunk:?} of {group:?}"));

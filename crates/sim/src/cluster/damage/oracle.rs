@@ -47,6 +47,10 @@ impl CopyOracle {
         self.endangered.contains_key(&record)
     }
 
+    pub(super) fn on_copies_restored(&mut self, records: &[Record]) {
+        self.excused.retain(|record| !records.contains(record));
+    }
+
     pub(super) fn on_all_disks_lost(&mut self) {
         for (record, copies) in &mut self.endangered {
             copies.disks.clear();
