@@ -45,6 +45,8 @@ def test_one_seed_violates_no_invariant(arguments):
         "--damage --minutes 1 --seeds 1..6",
         "--damage --tier --minutes 1 --seeds 1..11 --twice",
         "--damage --nodes 3 --tier --minutes 1 --seeds 4..8",
+        # After a restore, the snapshots for the new replicas need a partly trimmed row of a corrupt chunk.
+        "--damage --nodes 3 --tier --minutes 1 --seed 8",
         "--nodes 3 --minutes 1 --seeds 1..6",
         "--nodes 3 --tier --minutes 1 --seeds 2..4",
         "--operator grow --nodes 5 --multi-shard --tier --seeds 1..2 --minutes 1",

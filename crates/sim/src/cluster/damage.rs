@@ -75,7 +75,6 @@ impl DamageScenario<'_> {
                 self.scrub()?;
             }
             self.give_up_named_records()?;
-            self.await_replicas()?;
         }
         self.cluster.running_nodes().into_iter().for_each(|node| self.cluster.kill(node));
         self.await_replicas()?;
@@ -163,8 +162,7 @@ impl DamageScenario<'_> {
         self.cluster.restore_cluster(&Vec::new())?;
         self.census.forget_disks();
         self.oracle.on_all_disks_lost();
-        // A snapshot waits for a hole, so the new replicas may be complete only after the operator has marked it.
-        self.wait(JOIN_US)
+        self.await_replicas()
     }
 
     /// Runs a pass of all scrubbers, and waits until everything is either repaired or named.
@@ -342,7 +340,6 @@ fn describe_damage(node: usize, shard: &Shard) -> Option<String> {
 const ROUNDS_PER_MINUTE: u64 = 3;
 /// Damage after the latest checkpoint costs a node its state, so there should be little such log.
 const CHECKPOINT_LOG_BYTES: u64 = 1 << 20;
-const JOIN_US: u64 = 3_000_000;
 const ABSENCE_US: u64 = 9_000_000;
 const POLL_US: u64 = 100_000;
 /// The time for a repair, or for the replacement of a replica.

@@ -190,7 +190,12 @@ impl Dispatcher {
             }
             may_shrink = self.repairs.chunks.is_pending((group, chunk));
         }
-        match search.into_hole(read.arrived_s()).filter(|_| read.mode() != ReadMode::Records) {
+        let is_uploaded = search.is_uploaded;
+        let hole = search.into_hole(read.arrived_s());
+        if is_uploaded && hole.as_ref().is_some_and(|hole| self.replicator.send_placeholder_for_hole(&read, hole)) {
+            return;
+        }
+        match hole.filter(|_| read.mode() != ReadMode::Records) {
             Some(hole) if to.worker == SALVAGE_WORKER => self.salvages.on_hole(step.now, to.token, hole, may_shrink),
             Some(hole) => self.replicator.respond_with_hole(to, &hole),
             None => step.effects.reply(to, Reply::Failed(failure)),

@@ -344,17 +344,32 @@ impl Replicator {
         true
     }
 
-    /// Returns the rest of a snapshot's range, if `read` is for one and a placeholder may stand for all of `seq_nums`.
-    /// A read that needs only some of them is limited to those, so that the next one can start at a placeholder.
-    fn range_for_placeholder(&self, read: &mut PendingRead, seq_nums: Range<u64>) -> Option<RecordRange> {
+    /// Completes a snapshot's read of uploaded records that are unreadable with a placeholder, so that a hole does not
+    /// keep its group from getting a replica. Returns false if the read is not for a snapshot.
+    pub(crate) fn send_placeholder_for_hole(&mut self, read: &PendingRead, hole: &Hole) -> bool {
+        let Some(range) = self.snapshot_range(read).filter(|range| hole.seq_nums.start < range.end) else {
+            return false;
+        };
+        let hole = Hole::new(hole.seq_nums.start..hole.seq_nums.end.min(range.end), hole.timestamp, hole.arrived_s);
+        if let Some((response, part)) = self.snapshots.source.end_read(read.to().token) {
+            response.forward_placeholder(part, &hole.frame(read.target().group, range.stream));
+        }
+        true
+    }
+
+    /// Returns the rest of the range that `read` is for, if that is part of a snapshot.
+    fn snapshot_range(&self, read: &PendingRead) -> Option<RecordRange> {
         let source = &self.snapshots.source;
         let (id, part) = source.reads.get(&read.to().token).filter(|_| read.to().worker == SNAPSHOT_WORKER)?;
         // A backup must not depend on the tier.
         let OpenResponse { to: Recipient::Replica(_), response, .. } = source.responses.get(id)? else { return None };
-        if response.kind == RequestKind::Records {
-            return None;
-        }
-        let range = response.remaining_range(*part);
+        (response.kind == RequestKind::Ranges).then(|| response.remaining_range(*part))
+    }
+
+    /// Returns the rest of a snapshot's range, if `read` is for one and a placeholder may stand for all of `seq_nums`.
+    /// A read that needs only some of them is limited to those, so that the next one can start at a placeholder.
+    fn range_for_placeholder(&self, read: &mut PendingRead, seq_nums: Range<u64>) -> Option<RecordRange> {
+        let range = self.snapshot_range(read)?;
         if seq_nums.start < read.next_seq_num() || seq_nums.end > range.end {
             if seq_nums.end > read.next_seq_num() {
                 read.stop_at(seq_nums.end);
