@@ -1,12 +1,13 @@
 //! The tier job that examines a reported chunk, and its result. [`crate::read`] performs it.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use model::{GroupId, StreamId};
 use table::Row;
-use tiering::{Chunk, ChunkList};
+use tiering::{Chunk, ChunkId, ChunkList};
 
 use crate::stream::holes::Holes;
 
@@ -18,6 +19,8 @@ pub struct ExaminationJob {
     /// The chunk.
     pub chunk: Chunk,
     pub(crate) chunks: ChunkList,
+    /// The reported chunks of the group. Their rows may name records that they no longer have.
+    pub(crate) reported: Arc<BTreeSet<ChunkId>>,
     /// The records that the tier must have, once an earlier job has found the chunk incomplete.
     pub(crate) expected: Option<Arc<StreamRanges>>,
 }

@@ -19,8 +19,8 @@ use crate::read::raw_frames::row_for_frame;
 use crate::stream::holes::Holes;
 
 impl ExaminationJob {
-    /// Starts the examination with the whole object, which is empty if it is missing. The caller then passes the rows of
-    /// [`Self::other_chunks`] to [`Examination::subtract`], and calls [`Self::finish`].
+    /// Starts the examination with the whole object, which is empty if it is missing. The caller then passes the rows
+    /// of [`Self::other_chunks`] to [`Examination::subtract`], and calls [`Self::finish`].
     #[must_use]
     pub fn begin(&self, object: &Bytes) -> Examination {
         let ChunkPieces { pieces, is_complete } = ChunkPieces::read(self.group, &self.chunk, object);
@@ -55,7 +55,7 @@ impl ExaminationJob {
         let is_relevant = |other: &&Chunk| {
             let overlaps = other.arrived_s.0 <= last_s && first_s <= other.arrived_s.1;
             let is_needed = if examination.is_complete { overlaps } else { self.expected.is_some() };
-            is_needed && !examination.is_intact && other.id != self.chunk.id
+            is_needed && !examination.is_intact && other.id != self.chunk.id && !self.reported.contains(&other.id)
         };
         self.chunks.iter().filter(is_relevant).copied().collect()
     }

@@ -8,13 +8,14 @@
 //! A chunk with holes stays listed, because the read error may be transient, and an operator may restore the object.
 //! Only the leader writes chunks. A follower reads its own disk, to learn whether it must keep its segments.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use model::planted_bugs::planted;
 use table::Row;
-use tiering::PurgeMark;
+use tiering::{ChunkId, PurgeMark};
 
 use crate::event::{Effect, TierJob};
 use crate::format::frame::FrameHeader;
@@ -36,6 +37,8 @@ use crate::stream::span::RecordSpan;
 #[derive(Debug)]
 pub(crate) struct ChunkPass {
     pub(crate) due: DueChunk,
+    /// See [`ExaminationJob::reported`].
+    reported: Arc<BTreeSet<ChunkId>>,
     phase: Phase,
 }
 
@@ -99,9 +102,10 @@ pub(crate) enum PassResult {
 }
 
 impl ChunkPass {
-    /// Starts the examination of a chunk.
-    pub(crate) fn start(step: &mut Step<'_>, slot: GroupSlot, due: DueChunk) -> Self {
-        Self { due, phase: examine(step, slot, &due, None) }
+    /// Starts the examination of a chunk. `reported` has all reported chunks of its group.
+    pub(crate) fn start(step: &mut Step<'_>, slot: GroupSlot, due: DueChunk, reported: BTreeSet<ChunkId>) -> Self {
+        let reported = Arc::new(reported);
+        Self { due, phase: examine(step, slot, &due, &reported, None), reported }
     }
 
     pub(crate) const fn key(&self) -> ChunkKey {
@@ -173,7 +177,7 @@ impl ChunkPass {
             Phase::AwaitingUploads(end, expected) => {
                 if step.groups[slot].uploads.pending.is_uploaded_to(*end) {
                     let expected = std::mem::take(expected);
-                    self.phase = examine(step, slot, &self.due, Some(expected));
+                    self.phase = examine(step, slot, &self.due, &self.reported, Some(expected));
                 }
                 PassStep::Wait
             }
@@ -198,10 +202,22 @@ pub(crate) struct SalvagedPiece {
     pub(crate) has_failed: bool,
 }
 
-fn examine(step: &mut Step<'_>, slot: GroupSlot, due: &DueChunk, expected: Option<StreamRanges>) -> Phase {
+fn examine(
+    step: &mut Step<'_>,
+    slot: GroupSlot,
+    due: &DueChunk,
+    reported: &Arc<BTreeSet<ChunkId>>,
+    expected: Option<StreamRanges>,
+) -> Phase {
     let phase = Phase::Examining(expected.is_some());
     let chunks = step.groups[slot].applied.tiered.chunks.snapshot();
-    let job = ExaminationJob { group: due.group, chunk: due.chunk, chunks, expected: expected.map(Arc::new) };
+    let job = ExaminationJob {
+        group: due.group,
+        chunk: due.chunk,
+        chunks,
+        reported: Arc::clone(reported),
+        expected: expected.map(Arc::new),
+    };
     step.effects.push(Effect::Tier(TierJob::Examine(job)));
     phase
 }

@@ -181,8 +181,9 @@ impl Verifier {
             return;
         }
         let RecentResults { downloaded_bytes, released_bytes, since_us, .. } = self.results;
-        let is_old = since_us.is_none_or(|since_us| step.now.mono_us >= since_us + REUSE_US);
-        if is_old && (since_us.is_none() || downloaded_bytes <= released_bytes * AMPLIFICATION_MAX) {
+        let may_download = downloaded_bytes <= released_bytes * AMPLIFICATION_MAX;
+        let reuse_us = if may_download { REUSE_US } else { REUSE_US_MAX };
+        if since_us.is_none_or(|since_us| step.now.mono_us >= since_us + reuse_us) {
             self.results = RecentResults::default();
         }
         self.progress_us = step.now.mono_us;
@@ -279,6 +280,8 @@ const ROUND_SEGMENTS_MAX: usize = 4;
 const REUSE_US: u64 = 10_000_000;
 /// Results are kept for longer while the verified frames exceed this multiple of the evicted bytes.
 const AMPLIFICATION_MAX: u64 = 4;
+/// The time after which results expire even then.
+const REUSE_US_MAX: u64 = 3_600_000_000;
 /// The pause after a failed job, and the interval of the polls while a verification waits.
 const RETRY_US: u64 = 500_000;
 /// A failure counts as lasting if the bucket has returned no result for this long.

@@ -60,7 +60,8 @@ impl Dispatcher {
         if let Some(due) = self.repairs.chunks.next_due(step.now, may_start)
             && let Some(slot) = step.groups.slot(due.group)
         {
-            self.repairs.passes.push(ChunkPass::start(step, slot, due));
+            let reported = self.repairs.chunks.reported().filter(|(group, _)| *group == due.group).map(|(_, id)| id);
+            self.repairs.passes.push(ChunkPass::start(step, slot, due, reported.collect()));
         }
     }
 
