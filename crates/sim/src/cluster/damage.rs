@@ -11,10 +11,10 @@ use engine::event::{MarkLost, Op, Reply};
 use engine::shard::{ErasureDeadline, LogImage, RepairState, Shard};
 use model::{Failure, GroupId};
 
-use self::census::{Census, Record};
+use self::census::Census;
 use self::faults::OriginalChunk;
 use self::oracle::CopyOracle;
-use self::workload::{STREAMS_COUNT, Workload};
+use self::workload::{Record, STREAMS_COUNT, Workload};
 use super::lasting::Outage;
 use super::{Cluster, SEGMENT_BYTES};
 use crate::violation::{ScenarioViolation, violation};

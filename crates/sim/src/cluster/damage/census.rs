@@ -15,14 +15,8 @@ use engine::shard::LogImage;
 use model::GroupId;
 use tiering::{Chunk, ChunkId, ChunkListUpdate, ChunkRegistry, MemoryChunkStore, TierQuery};
 
-use super::workload::Workload;
+use super::workload::{Record, Workload};
 use crate::cluster::{Cluster, SEGMENT_BYTES};
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Record {
-    pub(super) stream: usize,
-    pub(super) seq_num: u64,
-}
 
 /// The intact copies of one record.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

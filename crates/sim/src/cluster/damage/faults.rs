@@ -8,7 +8,8 @@ use model::GroupId;
 use tiering::{Chunk, ChunkId, HEADER_BYTES};
 
 use super::DamageScenario;
-use super::census::{Copies, FramePlace, Record};
+use super::census::{Copies, FramePlace};
+use super::workload::Record;
 use crate::cluster::{SEGMENT_BYTES, to_usize};
 use crate::rng::Rng;
 use crate::violation::ScenarioViolation;

@@ -8,7 +8,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::DamageScenario;
-use super::census::{Copies, Record};
+use super::census::Copies;
+use super::workload::Record;
 use crate::violation::{ScenarioViolation, violation};
 
 #[derive(Debug, Default)]

@@ -7,8 +7,7 @@ use model::Failure;
 use model::stored::StoredRecords;
 
 use super::DamageScenario;
-use super::census::Record;
-use super::workload::STREAMS_COUNT;
+use super::workload::{Record, STREAMS_COUNT};
 use crate::payload;
 use crate::violation::{ScenarioViolation, violation};
 

@@ -6,10 +6,15 @@ use std::ops::Range;
 use engine::event::{Op, Reply};
 use model::{GroupId, StreamId};
 
-use super::census::Record;
 use super::{DamageScenario, PATIENCE_US};
 use crate::payload::{Attempt, BODY_BYTES_MIN, RecordSpec};
 use crate::violation::{ScenarioViolation, violation};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Record {
+    pub(super) stream: usize,
+    pub(super) seq_num: u64,
+}
 
 /// The acknowledged records of the streams that the oracle follows.
 #[derive(Debug, Default)]
