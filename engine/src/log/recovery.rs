@@ -50,8 +50,8 @@ pub trait LogImage {
     fn end_at_stop(&self) -> Option<Lsn> {
         None
     }
-    /// Returns the bytes that follow the data blocks of a listed table. The result is incomplete if the file is missing,
-    /// too short or unreadable.
+    /// Returns the bytes that follow the data blocks of a listed table. The result is incomplete if the file is
+    /// missing, too short or unreadable.
     fn table_tail(&self, _info: &TableInfo) -> &[u8] {
         &[]
     }

@@ -4,7 +4,8 @@
 //! segments, so the log keeps recycling the others while a group cannot upload.
 //! See docs/contributors/design/replication.md#independent-groups.
 //!
-//! A segment that is chosen for eviction is *due* until its chunks have passed their [verification](super::verification).
+//! A segment that is chosen for eviction is *due* until its chunks have passed their
+//! [verification](super::verification).
 
 use std::collections::BTreeSet;
 
@@ -99,7 +100,8 @@ impl Eviction {
         self.corrupt = corrupt;
     }
 
-    /// Starts the eviction of the oldest local segment up to `last` that is in the tier. Returns false if there is none.
+    /// Starts the eviction of the oldest local segment up to `last` that is in the tier. Returns false if there is
+    /// none.
     pub(super) fn evict_next(&mut self, step: &mut Step<'_>, last: SegmentNo) -> bool {
         assert!(last <= self.checked_through, "only segments that are in the tier are evicted");
         while let Some(next) = step.log.segments().next_in_use(self.evicted_through).filter(|next| *next <= last) {
