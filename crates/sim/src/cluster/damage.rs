@@ -191,10 +191,11 @@ impl DamageScenario<'_> {
             self.cluster.note(0, format_args!("marks {seq_nums:?} of s{stream} as lost"));
             let records = seq_nums.clone().map(|seq_num| Record { stream, seq_num });
             self.oracle.check_may_be_lost(records.filter(|record| self.workload.is_acknowledged(*record)))?;
-            match self.mark_lost(stream, seq_nums.clone())? {
-                Reply::Done => self.workload.on_marked_lost(stream, seq_nums),
-                reply => return Err(violation!("the named {seq_nums:?} of s{stream} were not marked: {reply:?}")),
+            let reply = self.mark_lost(stream, seq_nums.clone())?;
+            if !matches!(reply, Reply::Done) {
+                return Err(violation!("the named {seq_nums:?} of s{stream} were not marked: {reply:?}"));
             }
+            self.workload.on_marked_lost(stream, seq_nums);
             self.cluster.counts.ranges_marked_lost += 1;
         }
         match self.find_unreadable()?.first() {

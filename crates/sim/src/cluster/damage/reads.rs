@@ -77,13 +77,13 @@ impl DamageScenario<'_> {
         while let Some(&next) = unread.first() {
             let limits = ReadLimits { batches: 16, ..ReadLimits::default() };
             let read = Read::new(self.cluster.target(stream), ReadStart::SeqNum(next.seq_num), limits);
-            let read = match send(self, Op::Read(read))? {
-                Reply::Read(read) => read,
-                Reply::Failed(Failure::Corrupt(_)) => {
-                    unreadable.extend(unread.pop_first());
-                    continue;
-                }
-                reply => return Err(violation!("unexpected reply to a read of {next}: {reply:?}")),
+            let reply = send(self, Op::Read(read))?;
+            if matches!(reply, Reply::Failed(Failure::Corrupt(_))) {
+                unreadable.extend(unread.pop_first());
+                continue;
+            }
+            let Reply::Read(read) = reply else {
+                return Err(violation!("unexpected reply to a read of {next}: {reply:?}"));
             };
             for stored in read.batches.iter().flat_map(|batch| &batch.runs).flat_map(|run| StoredRecords::new(run)) {
                 let stored = stored.map_err(|error| violation!("s{stream}: {error:?}"))?;
