@@ -220,7 +220,8 @@ impl SingleNodeSim {
         *byte ^= 1 << self.rng.below(8);
         let rot = BitRot { segment, offset, value: *byte, before };
         sim_shard.bit_rot.push(rot);
-        let after_us = self.rng.between(100_000, 20_000_000);
+        let rot_us_max = if sim_shard.config.erasure_deadline.is_some() { ERASED_ROT_US_MAX } else { u64::MAX };
+        let after_us = self.rng.between(100_000, 20_000_000).min(rot_us_max);
         sim_shard.read_fault_us = Some(self.now_us + after_us + SETTLE_US);
         let phases = sim_shard.phases();
         self.coverage.fault(Fault::Rot, &phases);
@@ -230,3 +231,5 @@ impl SingleNodeSim {
 
 /// Upper bound on the time from a read fault until its error reaches the client.
 const SETTLE_US: u64 = 30_000_000;
+/// With a deadline of seconds, erasure gives up a corrupt record after 5 s. The damage scenario covers that loss.
+const ERASED_ROT_US_MAX: u64 = 4_000_000;
