@@ -1,4 +1,4 @@
-"""Nodes that start at other peer addresses, with the settings and commands of docs/guides/upgrade.md."""
+"""Nodes that start at other peer addresses, with the settings and commands of docs/guides/replace-a-node.md."""
 
 import re
 import shlex
@@ -23,7 +23,7 @@ ONE_NODE, SEVERAL_NODES = "Move a node to another machine", "Change several addr
 
 
 def guide_section(heading):
-    return (ROOT / "docs" / "guides" / "upgrade.md").read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    return (ROOT / "docs/guides/replace-a-node.md").read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
 
 
 def guide_settings(heading):
@@ -111,7 +111,7 @@ def operator(request, tmp_path, driver):
         yield operator
 
 
-@pytest.mark.guide("guides/upgrade.md", "Move a node to another machine")
+@pytest.mark.guide("guides/replace-a-node.md", "Move a node to another machine")
 def test_a_node_moves_although_the_cluster_needs_its_vote(operator):
     cluster = operator.cluster
     staying, stopped, moved = cluster.nodes

@@ -273,7 +273,7 @@ def test_a_cluster_grows_and_shrinks(guide, nodes, new_host):
 @pytest.mark.guide("guides/monitor.md", "Check a cluster")
 @pytest.mark.guide("guides/upgrade.md", "Restart a cluster", "Move leadership before maintenance")
 @pytest.mark.guide("guides/change-drives.md", "Control the risk of moves in place")
-@pytest.mark.guide("guides/replace-a-node.md")
+@pytest.mark.guide("guides/replace-a-node.md", "Replace a lost machine", "What to expect")
 def test_a_cluster_is_restarted_and_a_lost_machine_is_replaced(guide, nodes, new_host):
     first = nodes[0]
     first.type(guide.script("What to expect", "Control the risk of moves in place"))
