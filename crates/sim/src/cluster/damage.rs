@@ -67,7 +67,12 @@ impl DamageScenario<'_> {
             match self.cluster.rng.below(8) {
                 0 if self.cluster.scenario.has_tier => self.restore_with_damage()?,
                 1 if self.cluster.has_controller() => self.lose_state()?,
+                2 if self.cluster.has_controller() && self.cluster.scenario.has_tier => self.upload_a_hole()?,
                 _ => self.damage_running_nodes()?,
+            }
+            if self.cluster.rng.one_in(2) {
+                // Damage that some node has found needs no scrub.
+                self.await_state(Self::describe_open_repair)?;
             }
             self.scrub()?;
             if self.put_objects_back() {
@@ -75,6 +80,9 @@ impl DamageScenario<'_> {
                 self.scrub()?;
             }
             self.give_up_named_records()?;
+            if self.cluster.rng.one_in(4) {
+                self.verify_each_leader()?;
+            }
         }
         self.cluster.running_nodes().into_iter().for_each(|node| self.cluster.kill(node));
         self.await_replicas()?;
@@ -102,10 +110,7 @@ impl DamageScenario<'_> {
 
     fn damage_running_nodes(&mut self) -> Result<(), ScenarioViolation> {
         if self.cluster.scenario.has_tier && self.cluster.rng.one_in(3) {
-            // The uploads of these records meet the damage.
-            self.cluster.outages = (0..self.cluster.nodes.len()).map(|node| (node, Outage::REFUSED)).collect();
-            self.append_wave()?;
-            self.fill(2 * CHECKPOINT_LOG_BYTES)?;
+            self.write_without_bucket()?;
         }
         let idle_us = self.cluster.rng.pick(&[500_000, oracle::VERIFICATION_US, oracle::VERIFICATION_US]);
         self.wait(idle_us)?;
@@ -130,15 +135,37 @@ impl DamageScenario<'_> {
         self.await_replicas()
     }
 
+    /// Starts an outage of the bucket, and writes records whose upload will meet the next faults.
+    fn write_without_bucket(&mut self) -> Result<(), ScenarioViolation> {
+        self.cluster.outages = (0..self.cluster.nodes.len()).map(|node| (node, Outage::REFUSED)).collect();
+        self.append_wave()?;
+        self.fill(2 * CHECKPOINT_LOG_BYTES)
+    }
+
+    /// Lets a leader upload a record as lost, while the follower with its only intact copy is away.
+    fn upload_a_hole(&mut self) -> Result<(), ScenarioViolation> {
+        self.write_without_bucket()?;
+        let holder = self.cluster.rng.index(self.cluster.nodes.len());
+        self.damage_pending_record(holder);
+        self.cluster.partition(holder, 2 * ABSENCE_US);
+        self.wait(ABSENCE_US / 3)?;
+        self.cluster.outages.clear();
+        self.wait(2 * ABSENCE_US)?;
+        self.await_replicas()?;
+        self.reuse_logs()
+    }
+
+    fn reuse_logs(&mut self) -> Result<(), ScenarioViolation> {
+        self.cluster.note(0, format_args!("and the others reuse their logs"));
+        self.append_wave()?;
+        self.fill(self.cluster.nodes[0].config.segments_max * SEGMENT_BYTES)
+    }
+
     /// Does one of the things that can meet damage before a scrubber does.
     fn disturb(&mut self) -> Result<(), ScenarioViolation> {
         let node = self.cluster.rng.index(self.cluster.nodes.len());
         match self.cluster.rng.below(7) {
-            0..3 => {
-                self.cluster.note(0, format_args!("and the others reuse their logs"));
-                self.append_wave()?;
-                self.fill(self.cluster.nodes[0].config.segments_max * SEGMENT_BYTES)
-            }
+            0..3 => self.reuse_logs(),
             3 => {
                 self.cluster.kill(node);
                 self.await_replicas()
@@ -172,9 +199,10 @@ impl DamageScenario<'_> {
         let started_ms: Vec<_> = (0..cluster.nodes.len()).map(|node| cluster.now(node).wall_ms).collect();
         (0..cluster.nodes.len()).for_each(|node| cluster.send_to_shard(node, 0, 0, None, Op::StartScrub));
         self.await_state(|scenario| {
-            let has_holes = !scenario.named_holes().is_empty();
-            let mut shards = scenario.shards();
-            shards.find_map(|(node, shard)| describe_open_repair(node, shard, started_ms[node], has_holes))
+            let mut passes = scenario.shards().map(|(node, shard)| (node, shard.stats().scrub));
+            let open = passes.find(|(node, pass)| pass.verified_ms < started_ms[*node]);
+            let open = open.map(|(node, pass)| format!("node {node} has not completed its pass: {pass:?}"));
+            open.or_else(|| scenario.describe_open_repair())
         })?;
         self.verify_reads()
     }
@@ -295,6 +323,18 @@ impl DamageScenario<'_> {
         (0..self.cluster.nodes.len()).flat_map(|node| self.cluster.machines(node).map(move |shard| (node, shard)))
     }
 
+    /// Describes known damage that has not ended in a repair or a named hole yet.
+    fn describe_open_repair(&self) -> Option<String> {
+        // A hole keeps its chunk and its segment, with any other corrupt ranges in them.
+        let has_holes = !self.named_holes().is_empty();
+        self.shards().find_map(|(node, shard)| {
+            if shard.stats().tables_corrupt_count > 0 {
+                return Some(format!("node {node} has not rebuilt its index table"));
+            }
+            describe_damage(node, shard).filter(|_| !has_holes)
+        })
+    }
+
     /// Describes a named hole with a record that must not be lost.
     fn describe_false_hole(&self) -> Option<String> {
         let holes = self.named_holes().into_iter();
@@ -311,21 +351,6 @@ impl DamageScenario<'_> {
             holes.extend(range.holes.into_iter().filter_map(|hole| Some((stream?, hole))));
         }
         holes
-    }
-}
-
-/// Describes the work of a shard that has not ended in a repair or a named hole yet.
-fn describe_open_repair(node: usize, shard: &Shard, started_ms: u64, has_holes: bool) -> Option<String> {
-    let stats = shard.stats();
-    let is_open = |state| !matches!(state, RepairState::Repaired | RepairState::NoCopy);
-    if stats.scrub.verified_ms < started_ms {
-        Some(format!("node {node} has not completed its pass: {:?}", stats.scrub))
-    } else if stats.tables_corrupt_count > 0 {
-        Some(format!("node {node} has not rebuilt its index table"))
-    } else {
-        // A hole keeps its segment, with any other corrupt ranges in it.
-        let open = shard.corrupt_ranges().into_iter().find(|range| is_open(range.state) && !has_holes)?;
-        Some(format!("node {node} has not repaired {open:?}"))
     }
 }
 

@@ -5,13 +5,15 @@ use engine::event::{Effect, Effects, Event, Op, PeerMessage, ReplyTo, Request, R
 use engine::shard::{ReplicaReport, Shard};
 use model::{GroupId, NodeId};
 use replication::control::ShardReplicas;
+use tiering::TierError;
 
 use super::node::{ClusterNode, ShardFiles, shard_id};
 use super::process::{Process, RunningShard};
+use super::scenario::ScenarioKind;
 use super::{Cluster, NodeEvent};
 use crate::bucket::slow_down_error;
 use crate::disk::{DiskJob, DiskJobId};
-use crate::violation::ScenarioViolation;
+use crate::violation::{ScenarioViolation, violation};
 
 pub(super) enum ShardEvent {
     Deliver(Box<Event>),
@@ -107,8 +109,13 @@ impl Cluster {
         if let Event::Peer { from, group, message: PeerMessage::Raft(message), .. } = &event {
             self.observe_vote_request(node, shard, *from, *group, message);
         }
+        let has_found_damage = self.scenario.kind == ScenarioKind::Damage
+            && matches!(event, Event::Tier(TierDone::Merged(Err(TierError::Lost(_)))));
         let running = &mut self.process(node).shards[shard];
         running.machine().step(now, event, &mut effects);
+        if has_found_damage && running.machine().stats().unrepaired_chunks_count == 0 {
+            return Err(violation!("a merge on node {node} has found a corrupt chunk, but the node reports none"));
+        }
         let needs_burst = !is_end && !std::mem::replace(&mut running.is_burst_scheduled, true);
         self.execute(node, shard, effects)?;
         self.check_step(node, shard)?;

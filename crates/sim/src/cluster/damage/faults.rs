@@ -112,6 +112,17 @@ impl DamageScenario<'_> {
         self.observe_fault(&before);
     }
 
+    /// Damages a record that is not in the tier yet, on all nodes except `holder`.
+    pub(super) fn damage_pending_record(&mut self, holder: usize) {
+        let before = self.take_census();
+        let pending: Vec<_> = before.values().filter(|copies| copies.chunks.is_empty()).collect();
+        let Some(copies) = pending.get(self.cluster.rng.index(pending.len().max(1))) else { return };
+        for (node, place) in copies.disks.iter().filter(|(node, _)| **node != holder) {
+            self.apply_to_segment(*node, place.segment, Damage::Flip(place.offset + place.bytes - 1));
+        }
+        self.observe_fault(&before);
+    }
+
     /// Sometimes restores the objects of the damaged chunks, as an operator does who has a copy of the bucket. Their
     /// records must then be readable. Returns true if it has restored any.
     pub(super) fn put_objects_back(&mut self) -> bool {
