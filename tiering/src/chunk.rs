@@ -168,23 +168,8 @@ impl ChunkBuilder {
 /// records.
 #[must_use]
 pub fn extend_row(row: &Row, frame: &Row) -> Option<Row> {
-    let is_contiguous =
-        row.key.belongs_to(frame.key.group, frame.key.stream) && row.end_seq_num == frame.key.first_seq_num;
-    let bytes = row.span_bytes + frame.frames_bytes;
     let have_records = row.records_count > 0 && frame.records_count > 0;
-    let fits = bytes <= ROW_BYTES && frame.end_seq_num.saturating_sub(row.key.first_seq_num) <= Row::NUMBERS_MAX;
-    let metered_bytes = row.metered_bytes.checked_add(frame.metered_bytes)?;
-    (is_contiguous && have_records && fits).then(|| Row {
-        end_seq_num: frame.end_seq_num,
-        last_timestamp: frame.last_timestamp,
-        span_bytes: bytes,
-        frames_bytes: bytes,
-        frames_count: row.frames_count.saturating_add(frame.frames_count),
-        records_count: row.records_count.saturating_add(frame.records_count),
-        metered_bytes,
-        arrived_s: row.arrived_s.max(frame.arrived_s),
-        ..*row
-    })
+    row.join(frame).filter(|joined| have_records && joined.span_bytes <= ROW_BYTES)
 }
 
 impl Chunk {

@@ -114,6 +114,30 @@ impl Row {
         self.location.offset == 0
     }
 
+    /// Returns one row for the frames of this row and of `next`, as if those followed directly. Returns `None` unless
+    /// `next` continues the stream, and the result fits into a row.
+    #[must_use]
+    #[inline]
+    pub fn join(&self, next: &Self) -> Option<Self> {
+        let continues =
+            self.key.belongs_to(next.key.group, next.key.stream) && self.end_seq_num == next.key.first_seq_num;
+        if !continues || next.end_seq_num.saturating_sub(self.key.first_seq_num) > Self::NUMBERS_MAX {
+            return None;
+        }
+        let frames_bytes = self.frames_bytes.checked_add(next.frames_bytes)?;
+        Some(Self {
+            end_seq_num: next.end_seq_num,
+            last_timestamp: self.last_timestamp.max(next.last_timestamp),
+            span_bytes: frames_bytes,
+            frames_bytes,
+            frames_count: self.frames_count.saturating_add(next.frames_count),
+            records_count: self.records_count.saturating_add(next.records_count),
+            metered_bytes: self.metered_bytes.checked_add(next.metered_bytes)?,
+            arrived_s: self.arrived_s.max(next.arrived_s),
+            ..*self
+        })
+    }
+
     /// Returns true if this row replaces `other`, which has the same key. That is the newer row, unless the older one
     /// is coalesced and longer: a relocated copy of its first part does not cover the rest.
     pub(crate) fn supersedes(&self, other: &Self) -> bool {

@@ -106,22 +106,11 @@ pub(crate) fn join_rows(row: &Row, next: &Row, now_s: u32) -> Option<Row> {
     // period. Such periods nest, which keeps that true when a row is joined again.
     let period_s = (now_s.saturating_sub(arrived_s) / AGE_DIVISOR).clamp(PERIOD_S_MIN, PERIOD_S_MAX);
     let is_same_period = row.arrived_s >> period_s.ilog2() == next.arrived_s >> period_s.ilog2();
-    let frames_bytes = row.frames_bytes.checked_add(next.frames_bytes)?;
-    let metered_bytes = row.metered_bytes.checked_add(next.metered_bytes)?;
-    let fits = frames_bytes.max(metered_bytes) <= ROW_BYTES_MAX
-        && next.end_seq_num - row.key.first_seq_num <= Row::NUMBERS_MAX;
-    let continues = row.end_seq_num == next.key.first_seq_num && row.records_count > 0 && next.records_count > 0;
-    (continues && is_same_period && fits).then(|| Row {
-        end_seq_num: next.end_seq_num,
-        last_timestamp: row.last_timestamp.max(next.last_timestamp),
-        span_bytes: frames_bytes,
-        frames_bytes,
-        frames_count: row.frames_count.saturating_add(next.frames_count),
-        records_count: row.records_count + next.records_count,
-        metered_bytes,
-        arrived_s: planted!(row.arrived_s.max(next.arrived_s), JoinedRowExpiresEarly => row.arrived_s),
-        ..*row
-    })
+    let joined = row.join(next)?;
+    let fits = joined.frames_bytes.max(joined.metered_bytes) <= ROW_BYTES_MAX;
+    let have_records = row.records_count > 0 && next.records_count > 0;
+    let arrived_s = planted!(arrived_s, JoinedRowExpiresEarly => row.arrived_s);
+    (have_records && is_same_period && fits).then_some(Row { arrived_s, ..joined })
 }
 
 /// The size limit of a joined row. It bounds the records that a search by timestamp reads in vain, and those that
