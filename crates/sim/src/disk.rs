@@ -390,9 +390,7 @@ impl Disk {
         let log = |SegmentRange { offset, len, .. }| {
             let start = usize::try_from(offset).expect("segments fit memory");
             let bytes = self.bytes(upload.segment).get(start..start + len);
-            bytes
-                .map(|bytes| Some(Bytes::copy_from_slice(bytes)))
-                .ok_or_else(|| TierError::Lost("the segment is gone".to_owned()))
+            Ok(bytes.map(Bytes::copy_from_slice))
         };
         let (stored, object) = upload.perform(packing, block, log)?;
         if let Some(following) = upload.next_job(packing, block)?.filter(|_| stored.corrupt_row.is_none()) {
@@ -562,6 +560,11 @@ impl Disk {
     /// Returns the bytes of a segment, for injecting corruption.
     pub(crate) fn bytes_mut(&mut self, segment: SegmentNo) -> Option<&mut [u8]> {
         self.file_mut(segment).map(Vec::as_mut_slice)
+    }
+
+    /// Returns the size of a segment's file, if it exists.
+    pub(crate) fn file_bytes(&self, segment: SegmentNo) -> Option<usize> {
+        self.files.get(self.names.get(&segment)?).map(Vec::len)
     }
 
     /// Returns the file of a segment, for truncating it.

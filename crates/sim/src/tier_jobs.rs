@@ -60,12 +60,17 @@ impl Disk {
         tier: &mut Bucket,
         fault: BucketFault,
     ) -> Option<Event> {
+        let has_failed = read.is_empty();
+        let is_truncated = |segment, end| has_failed && self.file_bytes(segment).is_some_and(|bytes| bytes < end);
         let read_event = |id: LogReadId, len: usize| {
             let result = if read.len() == len { Ok(read) } else { Err(ReadFailure::Device("no such file".to_owned())) };
             Event::LogRead { id, result }
         };
         Some(match work {
             DiskJob::Write { lsn, .. } => Event::ExtentDurable { lsn },
+            DiskJob::Read { id, segment, offset, len } if is_truncated(segment, offset + len) => {
+                Event::LogRead { id, result: Err(ReadFailure::Truncated("the file is too short".to_owned())) }
+            }
             DiskJob::Read { id, len, .. } | DiskJob::ReadTable { id, len, .. } => read_event(id, len),
             DiskJob::Prepare { segment, .. } => Event::SegmentReady { segment },
             DiskJob::Remove(_) => Event::SegmentRemoved(Ok(())),

@@ -119,7 +119,14 @@ impl TierRequest {
         packing: ChunkOptions,
     ) -> Result<(UploadedChunk, Vec<u8>), TierError> {
         let path = self.log.segment(build_chunk.segment);
-        let segment = File::open(&path).map_err(|error| self.read_error(&error))?;
+        let segment = match File::open(&path) {
+            Ok(segment) => segment,
+            // The file has been removed, so its records are repaired like unreadable ones.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                return build_chunk.perform(packing, self.block_reader(), |_| Ok(None));
+            }
+            Err(error) => return Err(self.read_error(&error)),
+        };
         if build_chunk.is_in_open_segment() {
             // Cached pages beyond the end of the log would slow down the direct writes that replace them.
             let _ = fadvise(&segment, 0, None, Advice::Random);

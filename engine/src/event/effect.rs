@@ -450,6 +450,8 @@ pub struct LogReadId(pub u64);
 pub enum ReadFailure {
     /// The device returned an error.
     Device(String),
+    /// The file ends before the requested bytes. Unlike an error of the device, that cannot pass.
+    Truncated(String),
     /// The system is out of file descriptors or memory. A retry may succeed.
     Transient(String),
 }

@@ -346,14 +346,16 @@ impl Reader {
                 let segment = step.log.geometry().segment(requests.start());
                 let input = match requests.into_buffers() {
                     // The unreadable sector may belong to a later record.
-                    Err(ReadFailure::Device(_)) if read.narrow() || read.split() => Ok(ReadInput::Nothing),
+                    Err(ReadFailure::Device(_) | ReadFailure::Truncated(_)) if read.narrow() || read.split() => {
+                        Ok(ReadInput::Nothing)
+                    }
                     buffers => buffers.map(ReadInput::LogRanges),
                 };
                 (read, Some(segment), input)
             }
             ReadConsumer::Block(mut read, at) => {
                 let block = indexer.verify_and_cache(at, result).map_err(|failure| match failure {
-                    ReadFailure::Device(reason) => {
+                    ReadFailure::Device(reason) | ReadFailure::Truncated(reason) => {
                         ReadFailure::Device(format!("shard {} {reason}", step.cx.config.shard.0))
                     }
                     ReadFailure::Transient(_) => failure,
@@ -376,7 +378,9 @@ impl Reader {
         }
         match input {
             Ok(input) => self.advance_read(step, indexer, read, input),
-            Err(ReadFailure::Device(reason)) => Some(ReadStall::Corrupt(read, segment, reason)),
+            Err(ReadFailure::Device(reason) | ReadFailure::Truncated(reason)) => {
+                Some(ReadStall::Corrupt(read, segment, reason))
+            }
             Err(ReadFailure::Transient(_)) => {
                 step.effects.reply(read.to, busy_reply());
                 None

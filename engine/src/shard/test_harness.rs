@@ -420,8 +420,9 @@ impl Rig {
                 }
                 Effect::ReadLog { id, segment, offset, len } => {
                     self.read_bytes += u64::from(len);
-                    let bytes = self.disk.segments[&segment][offset as usize..][..len as usize].to_vec();
-                    self.step(Event::LogRead { id, result: Ok(bytes.into()) });
+                    let bytes = self.disk.segments[&segment].get(offset as usize..offset as usize + len as usize);
+                    let result = bytes.map(Bytes::copy_from_slice).ok_or(ReadFailure::Truncated("too short".into()));
+                    self.step(Event::LogRead { id, result });
                 }
                 Effect::ReadTable { id, .. } if self.no_descriptors => {
                     let result = Err(ReadFailure::Transient("no descriptors".into()));
@@ -584,7 +585,9 @@ impl Rig {
                 let all = upload.run_sequentially(|upload| {
                     let log = |SegmentRange { offset, len, .. }| {
                         self.upload_read_bytes += len as u64;
-                        Ok(Some(segments[&upload.segment][offset as usize..][..len].to_vec().into()))
+                        Ok(segments[&upload.segment]
+                            .get(offset as usize..offset as usize + len)
+                            .map(Bytes::copy_from_slice))
                     };
                     let (stored, object) = upload.perform(self.packing, block, log)?;
                     if stored.chunk.is_some() {

@@ -493,6 +493,14 @@ impl Tier {
             replicator.record_upload(step.now.mono_us, result.is_ok());
         }
         let slot = info.slot;
+        let is_freed = !step.log.segments().is_local(info.slice.segment);
+        let result = result.and_then(|all| {
+            // A segment that was recycled during the job is unreadable, but not corrupt.
+            if is_freed && all.iter().any(|stored| stored.corrupt_row.is_some()) {
+                return Err(TierError::Unavailable("the segment has been freed".to_owned()));
+            }
+            Ok(all)
+        });
         match result {
             // The objects of a removed group are orphans.
             _ if !step.groups.contains(slot) => self.needs_check = true,

@@ -359,7 +359,10 @@ impl ClassRunner {
             .for_read(from)
             .map(|file| LogRead::new(id, file, offset, len, &self.read_buffers).perform(&self.io_limit))
         {
-            Ok(Completion::Event(Event::LogRead { result: Err(ReadFailure::Device(reason)), .. })) => {
+            Ok(Completion::Event(Event::LogRead {
+                result: Err(ReadFailure::Device(reason) | ReadFailure::Truncated(reason)),
+                ..
+            })) => {
                 // Close the runner. The next incarnation restores the file from the buckets.
                 self.completions.push(Err(ClassShardError::Job(reason)));
             }

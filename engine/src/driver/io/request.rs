@@ -141,6 +141,8 @@ impl LogRead {
                 let reason = format!("cannot read {} bytes {location}: {error}", self.len);
                 Err(if is_resource_exhausted(&error) {
                     ReadFailure::Transient(reason)
+                } else if self.file.file.metadata().is_ok_and(|file| file.len() < self.offset + self.len as u64) {
+                    ReadFailure::Truncated(reason)
                 } else {
                     ReadFailure::Device(reason)
                 })

@@ -613,7 +613,7 @@ mod tests {
         let mut ring = new_ring(&doorbell);
         ring.read(log_read(1, &file, SEGMENT_BYTES - 4096, 8192));
         let completions = wait(&mut ring, &doorbell, 1);
-        let [Completion::Event(Event::LogRead { result: Err(ReadFailure::Device(reason)), .. })] =
+        let [Completion::Event(Event::LogRead { result: Err(ReadFailure::Truncated(reason)), .. })] =
             completions.as_slice()
         else {
             panic!("{completions:?}")

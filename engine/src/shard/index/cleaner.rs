@@ -624,7 +624,7 @@ impl Indexer {
         match result {
             Ok(bytes) => self.cleaner.buffer = Some((base, bytes)),
             Err(ReadFailure::Transient(_)) => self.cleaner.retry_at_us = Some(now.mono_us + RETRY_US),
-            Err(ReadFailure::Device(_)) => {
+            Err(ReadFailure::Device(_) | ReadFailure::Truncated(_)) => {
                 if let Some(row) = self.cleaner.queue.last().copied() {
                     return Some(self.await_fetched_row(row, None));
                 }

@@ -132,10 +132,10 @@ impl Indexer {
     ) {
         match self.verify_and_cache(at, result) {
             Ok(block) => self.advance_layout_search(step, search, Some((at, block))),
-            Err(ReadFailure::Device(reason)) if self.tables.rebuilder.is_stalled() => {
+            Err(ReadFailure::Device(reason) | ReadFailure::Truncated(reason)) if self.tables.rebuilder.is_stalled() => {
                 step.effects.reply(search.to, Reply::Failed(Failure::Corrupt(reason)));
             }
-            Err(ReadFailure::Device(_) | ReadFailure::Transient(_)) => step.effects.reply(search.to, retry_reply()),
+            Err(_) => step.effects.reply(search.to, retry_reply()),
         }
     }
 

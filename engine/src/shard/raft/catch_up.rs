@@ -211,7 +211,7 @@ impl CatchUp {
         let Some(follower) = self.0.get_mut(&to) else { return };
         match (follower.ranges.get_mut(&base), result) {
             (Some(range), Ok(bytes)) if distance(base, range.end) == bytes.len() => range.bytes = Some(bytes),
-            (Some(range), Err(ReadFailure::Device(_))) => {
+            (Some(range), Err(ReadFailure::Device(_) | ReadFailure::Truncated(_))) => {
                 range.bytes = Some(Bytes::from(vec![0; distance(base, range.end)]));
             }
             (Some(_), Err(ReadFailure::Transient(_))) => {

@@ -96,7 +96,7 @@ impl DiskRequests {
         self.in_flight_count -= 1;
         match result {
             Ok(bytes) => self.buffers[usize::try_from(position).expect("a read has few requests")].1 = bytes,
-            Err(ReadFailure::Device(_)) if self.pieces_end.is_some() => {}
+            Err(ReadFailure::Device(_) | ReadFailure::Truncated(_)) if self.pieces_end.is_some() => {}
             Err(failure) if position == 0 || self.pieces_end.is_some() => self.failure = Some(failure),
             Err(_) => {}
         }

@@ -164,7 +164,7 @@ impl Scrubber {
         let piece = match result {
             _ if std::mem::take(&mut self.is_read_obsolete) => return None,
             Ok(piece) => Some(piece),
-            Err(ReadFailure::Device(_)) => None,
+            Err(ReadFailure::Device(_) | ReadFailure::Truncated(_)) => None,
             Err(ReadFailure::Transient(_)) => {
                 self.next_us += POLL_US;
                 return None;

@@ -32,7 +32,7 @@ impl Dispatcher {
     pub(super) fn on_unindexed(&mut self, step: &Step<'_>, read: &mut PendingRead) {
         let awaits_rebuild = self.indexer.tables().has_corrupt();
         if !awaits_rebuild {
-            self.indexer.request_audit();
+            self.indexer.request_audit_for_read(step.now.mono_us);
         }
         let stream = step.groups.applied_stream(read.target().group, read.stored_in());
         if let Some((end, arrived_s)) = stream.and_then(cold_bounds) {

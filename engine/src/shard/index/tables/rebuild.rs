@@ -20,7 +20,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use model::planted_bugs::planted;
-use model::{Position, StreamId};
+use model::{Backoff, Position, StreamId};
 use table::{BlockId, FileId, Key, Manifest, Row, TableId};
 
 use self::audit::{RowPass, RowProgress, StreamPass, cold_records};
@@ -43,6 +43,9 @@ use crate::stream::state::Stream;
 pub(crate) struct Rebuilder {
     run: Option<Box<Rebuild>>,
     is_requested: bool,
+    /// The earliest time at which a read may request another audit, and the pause before that.
+    read_request_at_us: u64,
+    read_request_pause: Backoff<RETRY_US, READ_REQUEST_PAUSE_US_MAX>,
     /// The earliest time of the next slice.
     next_us: u64,
     /// The read, survey or salvage in flight. It outlives a rebuild that is abandoned.
@@ -147,6 +150,15 @@ impl Rebuilder {
         self.is_requested |= self.run.take().is_some();
     }
 
+    /// Requests an audit for a read that has found no row. A rebuild cannot give every gap a row, so the pause between
+    /// such audits grows until a table is replaced.
+    fn request_for_read(&mut self, now_us: u64) {
+        if now_us >= self.read_request_at_us {
+            self.is_requested = true;
+            self.read_request_at_us = now_us + self.read_request_pause.increase();
+        }
+    }
+
     /// Returns the next table to replace, with its missing rows.
     pub(super) fn next_replacement(&self) -> Option<(TableId, Arc<RecoveredRows>)> {
         let Phase::Replacing(replacements) = &self.run.as_ref()?.phase else { return None };
@@ -171,6 +183,8 @@ impl Rebuilder {
         let is_listed = |id: &TableId| manifest.tables().iter().any(|info| info.id == *id);
         if self.replacing.take_if(|id| !is_listed(id)).is_some() {
             self.replaced_total += 1;
+            self.read_request_at_us = 0;
+            self.read_request_pause.reset();
         }
         if let Some(Rebuild { phase: Phase::Replacing(replacements), .. }) = self.run.as_deref_mut() {
             replacements.retain(|id, _| is_listed(id));
@@ -208,6 +222,11 @@ impl Indexer {
     /// Requests a search for live records that no row covers.
     pub(crate) const fn request_audit(&mut self) {
         self.tables.rebuilder.is_requested = true;
+    }
+
+    /// Like [`Self::request_audit`], for a read that has found no row. It has no effect after a recent such request.
+    pub(crate) fn request_audit_for_read(&mut self, now_us: u64) {
+        self.tables.rebuilder.request_for_read(now_us);
     }
 
     /// Takes the next slice of a rebuild, if one is due.
@@ -255,23 +274,19 @@ impl Indexer {
         let awaited = rebuilder.awaited.take();
         let Some(run) = rebuilder.run.as_deref_mut() else { return };
         rebuilder.next_us = step.now.mono_us;
-        let bytes = match result {
-            Ok(bytes) => Some(bytes),
-            Err(ReadFailure::Device(_)) => None,
-            Err(ReadFailure::Transient(_)) => {
-                rebuilder.next_us += RETRY_US;
-                return;
-            }
-        };
+        if matches!(result, Err(ReadFailure::Transient(_))) {
+            rebuilder.next_us += RETRY_US;
+            return;
+        }
         if let (Phase::Rows(pass), Some(Awaited::Blocks(first))) = (&mut run.phase, awaited) {
-            run.has_device_errors |= bytes.is_none();
-            pass.on_blocks_read(first, bytes.as_deref().unwrap_or_default(), &mut run.lost_blocks);
+            run.has_device_errors |= result.is_err();
+            pass.on_blocks_read(first, result.as_deref().unwrap_or_default(), &mut run.lost_blocks);
             if run.lost_blocks.contains(&first) && !run.tables.contains(&first.table) {
                 rebuilder.restart();
                 self.on_corrupt_block(first.table);
             }
         } else if let Phase::Segments(search) = &mut run.phase {
-            step.cx.work.add(search.on_read(step.log.geometry(), bytes.as_deref(), &run.gaps));
+            step.cx.work.add(search.on_read(step.log.geometry(), result.as_deref(), &run.gaps));
         }
     }
 
@@ -450,7 +465,24 @@ const SLICE_PAUSE_US: u64 = 500;
 const RETRY_US: u64 = 1_000_000;
 /// The pause while the device fails, the tier is unreachable or a table cannot be written.
 const STALLED_PAUSE_US: u64 = 5_000_000;
+/// The longest pause between the audits that reads request.
+const READ_REQUEST_PAUSE_US_MAX: u64 = 600_000_000;
 /// The number of searches that must miss the frames in an unreadable part of a segment.
 const MISSES_MAX: u32 = 4;
 /// The number of gaps that the status names, and of stand-ins that one audit lists.
 const NAMED_MAX: usize = 256;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reads_that_keep_failing_request_audits_with_growing_pauses() {
+        let mut rebuilder = Rebuilder::default();
+        let is_audited = |second: &u64| {
+            rebuilder.request_for_read(second * 1_000_000);
+            std::mem::take(&mut rebuilder.is_requested)
+        };
+        assert_eq!((0..60).filter(is_audited).collect::<Vec<_>>(), [0, 1, 3, 7, 15, 31]);
+    }
+}

@@ -44,7 +44,7 @@ impl Indexer {
         let block = read.and_then(|bytes| table.block(at.block, &bytes).map_err(|unreadable| corrupt(&unreadable)));
         match &block {
             Ok(block) => self.tables.cache.insert(at, block.clone()),
-            Err(ReadFailure::Device(_)) => self.on_corrupt_block(at.table),
+            Err(ReadFailure::Device(_) | ReadFailure::Truncated(_)) => self.on_corrupt_block(at.table),
             Err(ReadFailure::Transient(_)) => {}
         }
         block

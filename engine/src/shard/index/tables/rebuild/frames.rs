@@ -13,10 +13,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use model::planted_bugs::planted;
 use table::{FileId, FileOffset, Key, Row};
 
+use crate::event::ReadFailure;
 use crate::format::extent::CORRUPT_BLOCK;
 use crate::format::frame::{FrameHeader, FrameKind};
 use crate::log::extent_walk::{ExtentWalk, Walked};
 use crate::log::{BLOCK_BYTES, Geometry, Lsn, SegmentNo};
+use crate::read::raw_frames::row_for_frame;
 use crate::shard::groups::step::Step;
 use crate::shard::index::tables::rebuild::SLICE_ITEMS;
 use crate::shard::index::tables::rebuild::gaps::{Gaps, clip};
@@ -139,21 +141,26 @@ impl FrameSearch {
         SearchProgress::Paused
     }
 
-    /// Takes the requested bytes, which are absent if the device has failed. Returns the number of frames in them.
-    pub(super) fn on_read(&mut self, geometry: Geometry, bytes: Option<&[u8]>, gaps: &Gaps) -> u64 {
+    /// Takes the result of the requested read. Returns the number of frames in it.
+    pub(super) fn on_read(&mut self, geometry: Geometry, read: Result<&[u8], &ReadFailure>, gaps: &Gaps) -> u64 {
         let Some(current) = &mut self.current else { return 0 };
-        self.errors_count = if bytes.is_some() { 0 } else { self.errors_count + 1 };
+        let is_truncated = matches!(read, Err(ReadFailure::Truncated(_)));
+        self.errors_count = if read.is_ok() || is_truncated { 0 } else { self.errors_count + 1 };
         let mut blind_at = None;
-        let frames_count = match (current.blocks.take(), bytes) {
+        let frames_count = match (current.blocks.take(), read.ok()) {
             (None, Some(piece)) => current.walk_piece(geometry, piece, gaps, &mut blind_at),
             (None, None) => {
                 current.blocks = Some(Vec::new());
                 0
             }
             (Some(mut blocks), block) => {
+                let piece_bytes = current.next_piece(geometry).map_or(0, |(_, bytes)| bytes as usize);
                 // A block within a payload costs no other frame.
                 blocks.extend_from_slice(block.unwrap_or(&CORRUPT_BLOCK));
-                if current.next_piece(geometry).is_some_and(|(_, bytes)| blocks.len() < bytes as usize) {
+                while is_truncated && blocks.len() < piece_bytes {
+                    blocks.extend_from_slice(&CORRUPT_BLOCK);
+                }
+                if blocks.len() < piece_bytes {
                     current.blocks = Some(blocks);
                     0
                 } else {
@@ -227,41 +234,16 @@ impl FoundFrame {
     }
 }
 
-/// Returns the row of a single frame at `location`.
+/// Returns the row of a single frame at `location`. Its payload is unknown, so every number counts as a record.
 pub(super) fn frame_row(header: &FrameHeader, location: FileOffset) -> Row {
-    let bytes = u32::try_from(header.frame_bytes()).unwrap_or(u32::MAX);
-    Row {
-        key: Key { group: header.group, stream: header.stream, first_seq_num: header.first_seq_num },
-        end_seq_num: header.end_seq_num(),
-        first_timestamp: header.first_timestamp,
-        last_timestamp: header.last_timestamp.max(header.first_timestamp),
-        location,
-        span_bytes: bytes,
-        frames_bytes: bytes,
-        frames_count: 1,
-        records_count: header.numbers_count,
-        metered_bytes: header.metered_bytes,
-        arrived_s: header.arrived_s,
-    }
+    let last_timestamp = header.last_timestamp.max(header.first_timestamp);
+    Row { location, last_timestamp, records_count: header.numbers_count, ..row_for_frame(header, &[]) }
 }
 
 /// Returns one row for two that are consecutive, unless it would be too coarse. It has the location of the first.
 pub(super) fn join(first: &Row, second: &Row, span_bytes: u32) -> Option<Row> {
-    let may_join = first.end_seq_num == second.key.first_seq_num
-        && second.end_seq_num - first.key.first_seq_num <= Row::NUMBERS_MAX
-        && first.arrived_s.abs_diff(second.arrived_s) <= ENTRY_GAP_S_MAX;
-    let metered_bytes = first.metered_bytes.checked_add(second.metered_bytes).filter(|_| may_join)?;
-    Some(Row {
-        end_seq_num: second.end_seq_num,
-        last_timestamp: first.last_timestamp.max(second.last_timestamp),
-        span_bytes,
-        frames_bytes: first.frames_bytes + second.frames_bytes,
-        frames_count: first.frames_count + second.frames_count,
-        records_count: first.records_count + second.records_count,
-        metered_bytes,
-        arrived_s: first.arrived_s.max(second.arrived_s),
-        ..*first
-    })
+    let joined = first.join(second).filter(|_| first.arrived_s.abs_diff(second.arrived_s) <= ENTRY_GAP_S_MAX)?;
+    Some(Row { span_bytes, ..joined })
 }
 
 /// Moves the records of a committed frame from `gaps` to `rows`. Returns the row that an older frame may extend.
@@ -307,3 +289,50 @@ fn add_rows(
 const PIECE_BYTES: u32 = 256 << 10;
 const SINGLE_BLOCK_BYTES: u32 = 4096;
 const _: () = assert!(SINGLE_BLOCK_BYTES as usize == BLOCK_BYTES);
+
+#[cfg(test)]
+mod tests {
+    use std::ops::Range;
+
+    use super::*;
+    use crate::shard::index::tables::rebuild::audit::StreamPass;
+    use crate::shard::test_harness::{Rig, target};
+
+    /// Returns the rows that a search of the first segment makes for all records of `s`, in order.
+    fn search(rig: &mut Rig, boundaries: BTreeSet<Key>) -> Vec<Row> {
+        let file = rig.disk.segments[&SegmentNo(1)].clone();
+        let mut rows = Vec::new();
+        rig.with_step(|_, step| {
+            let geometry = step.log.geometry();
+            let mut gaps = Gaps::default();
+            assert!(StreamPass::new(step.groups).advance(step.groups, 0, &mut gaps));
+            let mut search = FrameSearch::new(vec![SegmentNo(1)], boundaries);
+            loop {
+                match search.advance(step, 1 << 20, &mut gaps, &mut rows) {
+                    SearchProgress::Paused => {}
+                    SearchProgress::NeedBytes(start, len) => {
+                        search.on_read(geometry, Ok(&file[geometry.offset(start) as usize..][..len as usize]), &gaps);
+                    }
+                    SearchProgress::Done => return,
+                }
+            }
+        });
+        rows.retain(|row| row.key.group == target("s").group);
+        rows.sort_unstable_by_key(|row| row.key);
+        rows
+    }
+
+    #[test]
+    fn no_rebuilt_row_is_longer_than_a_relocated_one_that_will_supersede_it() {
+        let mut rig = Rig::new();
+        for _ in 0..3 {
+            rig.append("s", &[b"x"]);
+        }
+        rig.fill_segment();
+        rig.advance_time(600_000);
+        let [whole] = search(&mut rig, BTreeSet::new())[..] else { panic!("the frames share a row") };
+        let rows = search(&mut rig, [Key { first_seq_num: 2, ..whole.key }].into());
+        let seq_nums: Vec<Range<u64>> = rows.iter().map(|row| row.key.first_seq_num..row.end_seq_num).collect();
+        assert_eq!(seq_nums, [0..2, 2..3]);
+    }
+}
