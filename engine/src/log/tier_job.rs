@@ -221,11 +221,11 @@ pub struct ChunkMergeJob {
 /// The records that an intact chunk lacks, because its upload found no copy of them.
 pub type OmittedRecords = Vec<(StreamId, Range<u64>)>;
 
-/// The frames that the repair of a chunk has collected.
+/// The frames that a repair has collected for a new chunk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ChunkPatch {
-    /// The chunk that is corrupt, missing, or lacks records.
-    pub(crate) source: ChunkId,
+    /// The chunk that is corrupt, missing, or lacks records. `None` if no chunk names the records.
+    pub(crate) source: Option<ChunkId>,
     /// True if the new chunk replaces `source`. Otherwise it has only frames that reads cannot get from the tier.
     pub(crate) replaces: bool,
     pub(crate) runs: RepairFrames,

@@ -1,6 +1,7 @@
 //! Construction of tier chunks. The main job gathers a group's frames from one segment, guided by the segment's
 //! index rows.
 
+mod lost_frames;
 mod plan;
 mod sort;
 
@@ -14,6 +15,7 @@ use crate::log::examination::PieceState;
 use crate::log::tier_job::{ChunkMergeJob, Purge, RepairFrames, SegmentIndex, SegmentRange, UploadJob, UploadedChunk};
 use crate::log::{BLOCK_BYTES, Lsn};
 use crate::read::chunk_pieces::ChunkPieces;
+use crate::read::chunk_writer::lost_frames::cut_lost_frames;
 use crate::read::chunk_writer::plan::ChunkPlanner;
 use crate::read::chunk_writer::sort::{SortedFrames, is_sparse, span_of};
 use crate::read::raw_frames::{encode_frame, read_row_frames, row_for_frame};
@@ -39,14 +41,14 @@ impl ChunkMergeJob {
             runs.extend(self.kept_runs(chunk, &object)?);
         }
         let merged = ChunkBuilder::of_leader(self.group, self.id, self.applied_index, compression);
-        let (chunk, mut object) = merge(merged, runs)?;
+        let (chunk, mut object) = merge(merged, cut_lost_frames(runs))?;
         ordered_mark.unwrap_or(PurgeMark { at_s, live_records: 0 }).write_to(&mut object);
         Ok((chunk, object))
     }
 
     /// Returns the chunks that the new one replaces.
     pub(crate) fn replaced(&self) -> Vec<ChunkId> {
-        let repaired = self.patch.iter().filter(|patch| patch.replaces).map(|patch| patch.source);
+        let repaired = self.patch.iter().filter(|patch| patch.replaces).filter_map(|patch| patch.source);
         self.chunks.iter().map(|chunk| chunk.id).chain(repaired).collect()
     }
 

@@ -13,7 +13,8 @@
 //! ```
 //!
 //! With a tier, a range counts as repaired only once the tier has it, and its segment is not evicted before. A
-//! corrupt or missing chunk is [reported](chunk_reports) and repaired as a whole, however many ranges it has.
+//! corrupt or missing chunk is [reported](chunk_reports) and repaired as a whole, however many ranges it has. Records
+//! that no chunk names get a supplement.
 
 pub(crate) mod chunk_pass;
 pub(crate) mod chunk_reports;

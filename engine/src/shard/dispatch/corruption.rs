@@ -6,4 +6,5 @@ mod mark_lost;
 mod read_repair;
 mod rebuild;
 mod repair;
+mod supplement;
 mod verification;

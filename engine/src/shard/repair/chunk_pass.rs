@@ -44,12 +44,23 @@ pub(crate) struct ChunkPass {
 
 #[derive(Debug)]
 enum Phase {
-    /// Waiting for the tier job. The flag is true if the job knows the expected records.
-    Examining(bool),
-    /// Listing the records of the group's streams, from this slot of the stream table on.
-    Listing(usize, StreamRanges),
-    /// Waiting until the tier must have the listed records, which precede this position in the log.
-    AwaitingUploads(Lsn, StreamRanges),
+    /// Waiting for the tier job.
+    Examining {
+        /// True if the job knows the records that the tier must have.
+        has_expected: bool,
+    },
+    /// Listing the records of the group's streams.
+    Listing {
+        /// The next slot of the stream table.
+        from: usize,
+        expected: StreamRanges,
+    },
+    /// Waiting until the tier must have the listed records.
+    AwaitingUploads {
+        /// The position in the log that they precede.
+        end: Lsn,
+        expected: StreamRanges,
+    },
     Collecting(Box<Collection>),
     Failed,
 }
@@ -115,18 +126,20 @@ impl ChunkPass {
     /// Returns true if [`Self::advance`] has work that waits for nothing.
     pub(crate) fn is_ready(&self) -> bool {
         match &self.phase {
-            Phase::Examining(_) | Phase::AwaitingUploads(..) => false,
-            Phase::Listing(..) | Phase::Failed => true,
+            Phase::Examining { .. } | Phase::AwaitingUploads { .. } => false,
+            Phase::Listing { .. } | Phase::Failed => true,
             Phase::Collecting(collection) => collection.salvaging.is_none(),
         }
     }
 
     /// Continues with the result of the tier job, which is `None` if the bucket is unavailable.
     pub(crate) fn on_examined(&mut self, step: &Step<'_>, examination: Option<Examination>) {
-        let has_expected = matches!(self.phase, Phase::Examining(true));
+        let has_expected = matches!(self.phase, Phase::Examining { has_expected: true });
         self.phase = match examination {
             None => Phase::Failed,
-            Some(examination) if !examination.is_complete && !has_expected => Phase::Listing(0, Vec::new()),
+            Some(examination) if !examination.is_complete && !has_expected => {
+                Phase::Listing { from: 0, expected: Vec::new() }
+            }
             Some(mut examination) => {
                 examination.pieces.reverse();
                 Phase::Collecting(Box::new(Collection {
@@ -146,7 +159,7 @@ impl ChunkPass {
 
     /// Does a slice of the work.
     pub(crate) fn advance(&mut self, step: &mut Step<'_>, indexer: &Indexer) -> PassStep {
-        if !self.is_ready() && !matches!(self.phase, Phase::AwaitingUploads(..)) {
+        if !self.is_ready() && !matches!(self.phase, Phase::AwaitingUploads { .. }) {
             return PassStep::Wait;
         }
         let is_unchanged = |slot: &GroupSlot| {
@@ -159,9 +172,9 @@ impl ChunkPass {
             return PassStep::End(PassResult::Abandoned);
         };
         match &mut self.phase {
-            Phase::Examining(_) => PassStep::Wait,
+            Phase::Examining { .. } => PassStep::Wait,
             Phase::Failed => PassStep::End(PassResult::Abandoned),
-            Phase::Listing(from, expected) => {
+            Phase::Listing { from, expected } => {
                 let streams = &step.groups[slot].applied.streams;
                 let end = streams.slots_count().clamp(*from, *from + SLICE_COUNT);
                 let page = streams.streams_in_slots((*from).min(streams.slots_count())..end.min(streams.slots_count()));
@@ -171,10 +184,10 @@ impl ChunkPass {
                 if end < streams.slots_count() {
                     return PassStep::Wait;
                 }
-                self.phase = Phase::AwaitingUploads(step.log.applied_end(), std::mem::take(expected));
+                self.phase = Phase::AwaitingUploads { end: step.log.applied_end(), expected: std::mem::take(expected) };
                 PassStep::Flush(slot)
             }
-            Phase::AwaitingUploads(end, expected) => {
+            Phase::AwaitingUploads { end, expected } => {
                 if step.groups[slot].uploads.pending.is_uploaded_to(*end) {
                     let expected = std::mem::take(expected);
                     self.phase = examine(step, slot, &self.due, &self.reported, Some(expected));
@@ -209,7 +222,7 @@ fn examine(
     reported: &Arc<BTreeSet<ChunkId>>,
     expected: Option<StreamRanges>,
 ) -> Phase {
-    let phase = Phase::Examining(expected.is_some());
+    let phase = Phase::Examining { has_expected: expected.is_some() };
     let chunks = step.groups[slot].applied.tiered.chunks.snapshot();
     let job = ExaminationJob {
         group: due.group,
@@ -292,7 +305,9 @@ impl Collection {
             if row.records_count > 0 && self.examination.lacks(&row) {
                 self.recovered_bytes += bytes.len();
             }
-            self.runs.extend(due.term.map(|_| (row, bytes)));
+            if due.term.is_some() {
+                self.runs.push((row, bytes));
+            }
         }
         // Recovered records leave most of the list to the holes, which only the leader has searched for everywhere.
         if self.recovered_bytes > recovered_before && self.named_count < NAMED_MAX {
@@ -329,7 +344,7 @@ impl Collection {
             return PassResult::Dead(slot);
         }
         let mark = PurgeMark { at_s: self.started_s, live_records: 0 };
-        PassResult::Patch(slot, ChunkPatch { source: due.chunk.id, replaces, runs: Arc::new(runs), mark })
+        PassResult::Patch(slot, ChunkPatch { source: Some(due.chunk.id), replaces, runs: Arc::new(runs), mark })
     }
 
     /// Returns true if the chunk's deleted records must go, although its corrupt ones have no other copy. An operator

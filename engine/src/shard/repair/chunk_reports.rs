@@ -93,7 +93,9 @@ impl ChunkReports {
     /// Returns false if the chunk is reported already, or there is no room.
     pub(super) fn insert(&mut self, key: ChunkKey) -> bool {
         let is_new = !self.contains(key) && self.reports.len() < REPORTS_MAX;
-        self.reports.extend(is_new.then(|| (key, Report::default())));
+        if is_new {
+            self.reports.insert(key, Report::default());
+        }
         is_new
     }
 

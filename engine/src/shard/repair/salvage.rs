@@ -45,6 +45,8 @@ pub(crate) enum Purpose {
     Rebuild,
     /// The repair of this chunk needs the records of a piece.
     Chunk(ChunkId),
+    /// No chunk names these records, although they count as uploaded.
+    Supplement(Supplement),
     /// An administrator wants to mark records as lost.
     Loss(Box<LossCheck>),
 }
@@ -56,6 +58,17 @@ pub(crate) struct Attempt {
     pub(crate) location: RecordLocation,
     /// The holes in the tier, once it has been read.
     pub(crate) tier_holes: Option<Vec<Hole>>,
+}
+
+/// The state of the upload of records that no chunk names.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Supplement {
+    /// The term in which this node leads the group.
+    pub(crate) term: u64,
+    /// The start, in Unix seconds. No collected record was deleted earlier.
+    pub(crate) started_s: u32,
+    /// The time at which reads look for the records, in Unix seconds.
+    pub(crate) arrived_s: u32,
 }
 
 #[derive(Debug)]
@@ -278,9 +291,12 @@ impl Salvage {
 
     fn needs_frames(&self) -> bool {
         match &self.purpose {
-            Purpose::Relocation(_) | Purpose::Upload(_) | Purpose::Rebuild | Purpose::Chunk(_) | Purpose::Loss(_) => {
-                true
-            }
+            Purpose::Relocation(_)
+            | Purpose::Upload(_)
+            | Purpose::Rebuild
+            | Purpose::Chunk(_)
+            | Purpose::Supplement(_)
+            | Purpose::Loss(_) => true,
             Purpose::Attempt(_) | Purpose::Inspection | Purpose::Omission => false,
         }
     }

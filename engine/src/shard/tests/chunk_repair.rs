@@ -253,6 +253,18 @@ fn a_hole_has_only_the_corrupt_frame_and_its_chunk_stays_until_it_is_marked_as_l
 }
 
 #[test]
+fn a_missing_supplement_stays_listed_although_the_corrupt_chunk_names_its_records() {
+    let mut rig = evicted(Compression::None);
+    repair(&mut rig, PAYLOAD);
+    let [_, supplement] = chunks(&rig)[..] else { panic!("the intact frames are uploaded once") };
+    rig.disk.tier.delete(group(), supplement.id);
+    report(&mut rig, &supplement);
+    rig.advance_time(120_000);
+    assert!(chunks(&rig).contains(&supplement));
+    assert_eq!(rig.read_all("s", 2)[0].1, b"after");
+}
+
+#[test]
 fn a_mark_cannot_give_up_the_intact_frames_of_a_corrupt_row() {
     let mut rig = evicted(Compression::None);
     apply(&mut rig, PAYLOAD);

@@ -7,10 +7,11 @@ use super::read_repair::{BODY, states};
 use super::replication::Pair;
 use super::scrubber::{scrub, uncached};
 use super::tier;
-use crate::event::{LeadershipCommand, Op, ReadStart, Reply, TableJob};
+use crate::event::{Event, LeadershipCommand, Op, ReadStart, Reply, TableJob, TierDone, UploadedChunk};
 use crate::log::{BLOCK_BYTES, SegmentNo};
 use crate::shard::test_harness::*;
 use crate::shard::{RepairState, ShardConfig};
+use crate::stream::span::RecordSpan;
 
 const BODIES: [&[u8]; 3] = [b"before", BODY, b"after"];
 
@@ -163,6 +164,19 @@ fn a_rebuild_gives_up_no_record_while_the_device_fails_all_reads() {
 }
 
 #[test]
+fn a_rebuild_does_not_wait_for_the_rest_of_a_truncated_segment() {
+    let mut rig = rig_with_a_table(uncached());
+    corrupt_first_block(&mut rig);
+    rig.disk.segments.get_mut(&SegmentNo(1)).expect("the segment exists").truncate(7 << 20);
+    assert!(is_busy(&rig.read("s", ReadStart::SeqNum(0))));
+    rig.advance_time(20_000);
+    assert_eq!(rig.shard.stats().tables_corrupt_count, 0);
+    assert_eq!(bodies(&mut rig, 0), BODIES);
+    let named: Vec<_> = rig.shard.corrupt_ranges().into_iter().map(|it| (it.stream, it.state)).collect();
+    assert_eq!(named, [(target("bulk").stream, RepairState::NoCopy)]);
+}
+
+#[test]
 fn a_record_without_a_row_and_a_copy_is_named_and_can_be_marked_as_lost() {
     let mut rig = rig_with_a_table(uncached());
     corrupt_first_block(&mut rig);
@@ -204,9 +218,59 @@ fn an_upload_continues_after_the_rebuild_of_its_table() {
     corrupt_first_block(&mut rig);
     rig.is_tier_down = false;
     rig.advance_time(200_000);
+    assert_tier_has_the_records(&mut rig);
+}
+
+/// Uploads the first segment, but makes the shard believe that the job for `s` has stored nothing. With `has_more`, the
+/// job has ended after a row with the stream's first key.
+fn drop_the_first_upload(rig: &mut Rig, has_more: bool) {
+    let group = target("s").group;
+    rig.held_uploads = Some(Vec::new());
+    rig.fill_segment();
+    rig.advance_time(100);
+    rig.is_tier_down = true;
+    let rows = rig.disk.tier.load_chunks(group).expect("intact").remove(0).1;
+    let claimed = UploadedChunk { chunk: None, next: has_more.then_some(rows[0].key), corrupt_row: None };
+    for done in rig.held_uploads.take().expect("uploads are held") {
+        let is_dropped = matches!(done, TierDone::Uploaded(of, _) if of == group);
+        rig.step(Event::Tier(if is_dropped { TierDone::Uploaded(group, Ok(vec![claimed])) } else { done }));
+    }
+}
+
+fn assert_tier_has_the_records(rig: &mut Rig) {
     assert!(rig.shard.dispatcher.tier.has_uploaded(SegmentNo(1)));
     rig.disk.segments.get_mut(&SegmentNo(1)).expect("the segment exists").fill(0);
-    assert_eq!(bodies(&mut rig, 0), BODIES);
+    assert_eq!(bodies(rig, 0), BODIES);
+}
+
+#[test]
+fn an_upload_that_has_stopped_after_a_key_starts_again_with_the_rebuilt_rows() {
+    let mut rig = rig_with_records(tier::tiered());
+    drop_the_first_upload(&mut rig, true);
+    rig.advance_time(200_000);
+    corrupt_first_block(&mut rig);
+    rig.advance_time(200_000);
+    assert_eq!(rig.shard.dispatcher.indexer.tables().rebuilder.replaced_total(), 1);
+    rig.is_tier_down = false;
+    rig.advance_time(200_000);
+    assert_tier_has_the_records(&mut rig);
+}
+
+#[test]
+fn the_leader_uploads_records_that_count_as_uploaded_but_that_no_chunk_names() {
+    let mut rig = rig_with_records(tier::tiered());
+    drop_the_first_upload(&mut rig, false);
+    rig.is_tier_down = false;
+    rig.advance_time(1000);
+    let group = target("s").group;
+    let stream = rig.disk.tier.load_chunks(group).expect("intact")[0].1[0].key.stream;
+    // Another replica has requested the record.
+    rig.shard.dispatcher.inspector.check_tier(RecordSpan { group, stream, seq_nums: 0..1 });
+    rig.step(Event::Timer);
+    rig.advance_time(30_000);
+    assert_eq!(states(&rig), [RepairState::Repaired]);
+    assert_eq!(rig.shard.groups[rig.slot(group.0)].applied.tiered.chunks.len(), 1);
+    assert_tier_has_the_records(&mut rig);
 }
 
 /// The unreadable frame could have replaced the earlier ones, so those come from the replica too.

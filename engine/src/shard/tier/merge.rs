@@ -35,7 +35,7 @@ pub(super) struct ChunkMerger {
     /// A chunk that is waiting to be rewritten without its deleted records.
     pending_rewrite: Option<ChunkRewrite>,
     /// The repairs that wait to be written, each with the term in which its frames were collected. There is at most
-    /// one for each concurrent pass.
+    /// one for each concurrent pass, and one for records that no chunk names.
     pending_patches: VecDeque<(GroupSlot, Option<u64>, ChunkPatch)>,
     /// The time at which the earliest backoff ends.
     retry_at_us: Option<u64>,
@@ -158,8 +158,9 @@ impl Tier {
         let merger = &mut self.merger;
         merger.is_due = false;
         while let Some((slot, term, patch)) = merger.pending_patches.pop_front() {
-            let may_patch =
-                |group: &Group| repairing_term(group) == term && group.applied.tiered.chunks.contains(patch.source);
+            let may_patch = |group: &Group| {
+                repairing_term(group) == term && patch.source.is_none_or(|id| group.applied.tiered.chunks.contains(id))
+            };
             if step.groups.get(slot).is_some_and(may_patch) {
                 return merger.start(step.effects, &mut step.groups[slot], Vec::new(), None, Some(patch));
             }

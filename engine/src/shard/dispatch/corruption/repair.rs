@@ -209,6 +209,7 @@ impl Dispatcher {
                 let result = SalvagedPiece { seq_nums, frames, holes, has_failed: failure.is_some() };
                 self.on_piece_salvaged(step, chunk, &records, result);
             }
+            Purpose::Supplement(supplement) => self.upload_supplement(step, supplement, &records, &frames),
             Purpose::Inspection => self.poll_inspector(step),
             Purpose::Omission => {}
             Purpose::Rebuild => self.indexer.on_gap_salvaged(step, frames.iter().map(|(header, _)| *header)),
@@ -272,10 +273,17 @@ impl Dispatcher {
         if let Some(seq_num) = recoverable.flatten() {
             ask_leader_to_repair(step, &attempt.location.records, seq_num);
             let hole = attempt.tier_holes.iter().flatten().find(|hole| hole.seq_nums.contains(&seq_num));
-            let fault = hole.and_then(|hole| hole.fault).filter(|_| is_leader);
-            if let Some(ChunkFault::Corrupt(chunk) | ChunkFault::Omitted(chunk)) = fault {
-                self.report_corrupt_chunk(step, group, chunk);
-                self.repairs.chunks.hurry(|key| key == (group, chunk));
+            match hole.filter(|_| is_leader).map(|hole| (hole.fault, hole.arrived_s)) {
+                Some((Some(ChunkFault::Corrupt(chunk) | ChunkFault::Omitted(chunk)), _)) => {
+                    self.report_corrupt_chunk(step, group, chunk);
+                    self.repairs.chunks.hurry(|key| key == (group, chunk));
+                }
+                Some((None, arrived_s)) => {
+                    let mut records = attempt.location.records.clone();
+                    records.seq_nums.start = seq_num;
+                    self.start_supplement(step, records, arrived_s);
+                }
+                None => {}
             }
         }
         self.repairs.end_attempt(step, attempt.range_id, AttemptResult { state, holes, is_tier_settled });
