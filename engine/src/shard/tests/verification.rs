@@ -6,11 +6,11 @@ use tiering::Compression;
 use super::read_repair::{BODY, corrupt_body, states};
 use super::replication::Pair;
 use super::tier::{self, tiered};
-use crate::event::{LeadershipCommand, Op, Reply};
+use crate::event::{Effects, LeadershipCommand, Op, Reply};
 use crate::log::SegmentNo;
-use crate::shard::ShardConfig;
 use crate::shard::repair::{RepairState, Repairs};
 use crate::shard::test_harness::*;
+use crate::shard::{Shard, ShardConfig};
 
 const FIRST: SegmentNo = SegmentNo(1);
 
@@ -69,6 +69,30 @@ fn a_segment_from_before_a_restart_is_verified_back_to_the_first_frame_of_its_ro
     let mut rig = Rig::recover_with(tiered(), rig.disk).expect("intact").0;
     rig.advance_time(60_000);
     assert!(!has_first_segment(&rig) && tier_has_body(&rig), "{}", rig.shard.debug_state());
+}
+
+/// Returns a server that has restarted with a full log, and whose liveness scan does not end.
+fn restarted_without_dates() -> Rig {
+    let mut rig = uploaded(ShardConfig { segments_max: 32, ..tiered() });
+    tier::fill(&mut rig, 40);
+    rig.advance_time(600_000);
+    let (shard, _) = Shard::recover(tiered(), &rig.disk).expect("intact");
+    rig.shard = shard;
+    rig.held_reads = Some(Vec::new());
+    let mut effects = Effects::default();
+    rig.shard.start(rig.now, &mut effects);
+    rig.execute(&mut effects);
+    rig.settle();
+    rig
+}
+
+#[test]
+fn a_full_log_verifies_all_chunks_instead_of_waiting_for_the_times_of_a_segment() {
+    let mut rig = restarted_without_dates();
+    rig.advance_time(2_000);
+    assert!(!rig.shard.groups.is_dated(FIRST) && !has_first_segment(&rig), "{}", rig.shard.debug_state());
+    assert_ne!(rig.shard.stats().tier_verified_chunks_total, 0);
+    assert_eq!(rig.shard.stats().tier_unverified_evictions_total, 0);
 }
 
 #[test]

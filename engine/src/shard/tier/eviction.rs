@@ -41,6 +41,8 @@ pub(super) struct Eviction {
     due: BTreeSet<SegmentNo>,
     /// The due segments that are evicted although they are corrupt.
     given_up: BTreeSet<SegmentNo>,
+    /// The time since which the first due segment has waited for its arrival times.
+    undated_since_us: Option<u64>,
 }
 
 impl Eviction {
@@ -54,6 +56,7 @@ impl Eviction {
             corrupt: BTreeSet::new(),
             due: BTreeSet::new(),
             given_up: BTreeSet::new(),
+            undated_since_us: None,
         }
     }
 
@@ -124,10 +127,14 @@ impl Eviction {
         if !is_verified_first || pending_group(step.groups, segment).is_some() {
             return self.evict(step, segment);
         }
-        let can_evict = step.log.segments().can_evict(segment);
-        self.due.extend(can_evict.then_some(segment));
-        self.given_up.extend((can_evict && self.corrupt.contains(&segment)).then_some(segment));
-        can_evict
+        if !step.log.segments().can_evict(segment) {
+            return false;
+        }
+        self.due.insert(segment);
+        if self.corrupt.contains(&segment) {
+            self.given_up.insert(segment);
+        }
+        true
     }
 
     /// Evicts a due segment, unless `is_kept`. Otherwise it may become due again. Returns true if it was evicted.
@@ -175,21 +182,34 @@ impl Tier {
         indexer: &mut Indexer,
         is_reading: bool,
     ) -> Vec<SegmentNo> {
-        let due = &mut self.eviction.due;
+        let Eviction { due, undated_since_us, .. } = &mut self.eviction;
         while due.first().is_some_and(|first| !step.log.segments().has_rows(*first)) {
             due.pop_first();
         }
-        if due.first().is_some_and(|first| !step.groups.is_dated(*first)) && indexer.tables().corrupt_count() == 0 {
+        let is_undated = due.first().is_some_and(|first| !step.groups.is_dated(*first));
+        *undated_since_us = is_undated.then(|| undated_since_us.unwrap_or(step.now.mono_us));
+        let can_date = indexer.tables().corrupt_count() == 0;
+        if is_undated && can_date {
             indexer.request_dating();
         }
-        self.verifier.poll(step, due, is_reading)
+        let may_verify_all =
+            is_undated && (!can_date || used_headroom_percent(&step.cx.config, step.log) > WAIT_PERCENT);
+        self.verifier.poll(step, due, is_reading, may_verify_all)
     }
 
-    /// Returns true if the log needs the space of segments whose verification cannot complete.
+    /// Returns true if the log needs the space of segments whose verification cannot complete in time.
     pub(crate) fn must_evict_unverified(&self, step: &Step<'_>, indexer: &Indexer) -> bool {
         let Some(first) = self.eviction.due.first() else { return false };
-        let cannot_date = !step.groups.is_dated(*first) && indexer.tables().corrupt_count() > 0;
-        (self.verifier.is_failing() || cannot_date) && used_headroom_percent(&step.cx.config, step.log) > WAIT_PERCENT
+        let is_late = |since_us| step.now.mono_us >= since_us + DATING_WAIT_US;
+        let is_dating_late = !step.groups.is_dated(*first) && self.eviction.undated_since_us.is_some_and(is_late);
+        let percent_max = if self.verifier.is_failing() || (is_dating_late && indexer.tables().corrupt_count() > 0) {
+            WAIT_PERCENT
+        } else if is_dating_late {
+            DATING_WAIT_PERCENT
+        } else {
+            return false;
+        };
+        used_headroom_percent(&step.cx.config, step.log) > percent_max
     }
 
     /// Evicts the `verified` segments, and as many others as [`Self::must_evict_unverified`] demands. A corrupt segment
@@ -328,6 +348,10 @@ fn used_headroom_percent(config: &ShardConfig, log: &Log) -> u64 {
 
 /// Eviction waits for a verification that fails until this much of the headroom is used, in percent.
 const WAIT_PERCENT: u64 = 50;
+/// Eviction waits this long for the arrival times of a segment, even if the log is full.
+const DATING_WAIT_US: u64 = 10_000_000;
+/// It then waits for a liveness scan until this much of the headroom is used, in percent.
+const DATING_WAIT_PERCENT: u64 = 90;
 /// Corrupt segments may occupy one part in this many of the log.
 const CORRUPT_SHARE_DIVISOR: u64 = 4;
 /// The number of segments kept free beyond the "log full" threshold, because freeing more takes a checkpoint.

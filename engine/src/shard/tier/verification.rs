@@ -54,6 +54,8 @@ struct Round {
     walk: Walk,
     /// True if the walk must be repeated, because a merge may have replaced chunks while it waited for downloads.
     has_waited: bool,
+    /// True if the arrival times of the segments are unknown, so that any chunk may have their records.
+    is_undated: bool,
 }
 
 /// The chunks that recent rounds have checked.
@@ -141,9 +143,18 @@ impl Verifier {
     /// Advances the verifications. Returns the segments of a round that has ended.
     ///
     /// `due` are the segments that wait for their eviction. `is_reading` is true while omitted records are being read.
-    pub(super) fn poll(&mut self, step: &mut Step<'_>, due: &BTreeSet<SegmentNo>, is_reading: bool) -> Vec<SegmentNo> {
+    /// With `may_verify_all`, a round does not wait for the arrival times of its segments.
+    pub(super) fn poll(
+        &mut self,
+        step: &mut Step<'_>,
+        due: &BTreeSet<SegmentNo>,
+        is_reading: bool,
+        may_verify_all: bool,
+    ) -> Vec<SegmentNo> {
         self.poll_at_us = None;
         self.round.take_if(|round| !round.segments.iter().any(|segment| due.contains(segment)));
+        // The times select far fewer chunks.
+        self.round.take_if(|round| round.is_undated && round.segments.iter().any(|it| step.groups.is_dated(*it)));
         // An earlier outage must not excuse the next eviction.
         self.is_failing &= !due.is_empty();
         if due.is_empty() && self.scrubbed.groups.is_empty() && self.omitted.is_empty() {
@@ -151,7 +162,7 @@ impl Verifier {
         }
         let now_us = step.now.mono_us;
         if self.round.is_none() && !due.is_empty() {
-            self.start_round(step, due);
+            self.start_round(step, due, may_verify_all);
         }
         self.poll_at_us = Some(now_us + RETRY_US);
         if is_reading || !self.omitted.is_empty() {
@@ -174,9 +185,13 @@ impl Verifier {
         Vec::new()
     }
 
-    fn start_round(&mut self, step: &Step<'_>, due: &BTreeSet<SegmentNo>) {
+    fn start_round(&mut self, step: &Step<'_>, due: &BTreeSet<SegmentNo>, may_verify_all: bool) {
         let dated = due.iter().copied().filter(|segment| step.groups.is_dated(*segment));
-        let segments: Vec<_> = dated.take(ROUND_SEGMENTS_MAX).collect();
+        let mut segments: Vec<_> = dated.take(ROUND_SEGMENTS_MAX).collect();
+        let is_undated = segments.is_empty();
+        if is_undated && may_verify_all {
+            segments.extend(due);
+        }
         if segments.is_empty() {
             return;
         }
@@ -188,7 +203,7 @@ impl Verifier {
         }
         self.progress_us = step.now.mono_us;
         let walk = Walk::for_segments(step.groups, &segments);
-        self.round = Some(Round { segments, walk, has_waited: false });
+        self.round = Some(Round { segments, walk, has_waited: false, is_undated });
     }
 
     fn advance_round(&mut self, step: &mut Step<'_>) -> Vec<SegmentNo> {
@@ -241,6 +256,9 @@ impl Walk {
     }
 
     fn for_segments(groups: &Groups, segments: &[SegmentNo]) -> Self {
+        if !segments.iter().all(|segment| groups.is_dated(*segment)) {
+            return Self::new(groups, |_| vec![Arrivals::ALL]);
+        }
         Self::new(groups, |group| segments.iter().filter_map(|segment| group.arrivals.of(*segment)).collect())
     }
 
