@@ -23,13 +23,17 @@ pub(crate) struct ErasureState {
     pub(crate) deletions_total: u64,
     /// True until a checkpoint begins that stores the first marks, or frees a due segment.
     pub(crate) needs_checkpoint: bool,
-    /// True once a finalization during this process has been counted as a deletion.
+    /// True once the finalization has been counted as a deletion, by this process or by its checkpoint.
     pub(crate) has_counted_finalization: bool,
     /// The due segments that are kept only for records without an intact copy, and since when.
     held_since_us: BTreeMap<SegmentNo, u64>,
 }
 
 impl ErasureState {
+    pub(crate) fn new(has_counted_finalization: bool) -> Self {
+        Self { has_counted_finalization, ..Self::default() }
+    }
+
     /// Records the segments that are `held` now. Returns those that have been held for `wait_us` without a break.
     pub(crate) fn overdue(
         &mut self,

@@ -9,8 +9,8 @@ use tiering::Chunk;
 
 use crate::event::{BasinInfo, TokenChange};
 use crate::format::checkpoint::{
-    CheckpointEnd, CheckpointHeader, ColdSegments, DeletionTimes, GroupRow, PendingUploads, PieceKind, TieredSegments,
-    Tombstones, UploadRow, decode_tombstones, next_piece, open,
+    CheckpointEnd, CheckpointHeader, ColdSegments, DeletionTimes, GroupRow, PendingUploads, Piece, PieceChecksum,
+    PieceKind, TieredSegments, Tombstones, UploadRow, decode_tombstones, next_piece, open,
 };
 use crate::format::chunk::get_chunks;
 use crate::format::codec::{Malformed, Reader};
@@ -47,6 +47,8 @@ pub(crate) struct LoadedCheckpoint {
     pub(crate) pending_uploads: Option<PendingUploads>,
     /// Absent before feature level 4, for a storage class, and after a restore.
     pub(crate) deletion_times: Option<DeletionTimes>,
+    /// True if those times were stored before feature level 5, which the form of their checksum shows.
+    pub(crate) has_unfinalized_times: bool,
     pub(crate) keyed_rows: BTreeMap<GroupId, KeyedRows>,
 }
 
@@ -149,11 +151,12 @@ pub(crate) fn load(bytes: &[u8], expected: (u128, ShardId, u64)) -> Result<Loade
         tiered_segments: TieredSegments::default(),
         pending_uploads: None,
         deletion_times: None,
+        has_unfinalized_times: false,
         keyed_rows: BTreeMap::new(),
     };
     let mut order = PieceOrder::default();
     while !r.is_empty() {
-        let (kind, payload) = next_piece(&mut r).map_err(corrupt)?;
+        let Piece { kind, payload, checksum } = Piece::read(&mut r).map_err(corrupt)?;
         let kind = PieceKind::from_code(kind)
             .ok_or(LoadError::Foreign("the checkpoint was written by a newer version of Millrace"))?;
         order.accept(kind).map_err(corrupt)?;
@@ -161,6 +164,7 @@ pub(crate) fn load(bytes: &[u8], expected: (u128, ShardId, u64)) -> Result<Loade
             return Err(LoadError::Foreign("the checkpoint belongs to another data directory or shard"));
         }
         loaded.add_piece(kind, payload).map_err(corrupt)?;
+        loaded.has_unfinalized_times |= kind == PieceKind::DeletionTimes && checksum == PieceChecksum::Payload;
     }
     if order.has_ended() { Ok(loaded) } else { Err(LoadError::Damaged("the checkpoint is truncated")) }
 }

@@ -147,6 +147,8 @@ impl Shard {
         let is_erasing = config.feature_level.enables(Feature::LocalErasure) && config.class_group().is_none();
         let deletion_times =
             loaded.as_mut().map_or_else(|| is_erasing.then_some(DeletionTimes::NONE), |l| l.deletion_times.take());
+        let is_finalized = config.feature_level.enables(Feature::ExactErasure);
+        let erasure = ErasureState::new(is_finalized && loaded.as_ref().is_none_or(|l| !l.has_unfinalized_times));
         let was_untiered = loaded
             .as_ref()
             .is_some_and(|l| l.tiered_segments == TieredSegments::default() && l.pending_uploads.is_none());
@@ -332,7 +334,7 @@ impl Shard {
                 poisoned: BTreeSet::new(),
                 changes: ReplicaChanges::default(),
                 lineage: LineageSchedule::new(&state),
-                erasure: ErasureState::default(),
+                erasure,
                 repairs: Repairs::default(),
                 salvages: Salvages::default(),
                 inspector: Inspector::default(),

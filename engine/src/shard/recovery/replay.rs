@@ -627,6 +627,7 @@ mod tests {
             tiered_segments: TieredSegments::default(),
             pending_uploads: None,
             deletion_times: None,
+            has_unfinalized_times: false,
             keyed_rows: BTreeMap::new(),
         };
         Replayer::new(&config(), Geometry { segment_bytes: 8 << 20 }, SegmentNo(0), Some(loaded))

@@ -10,7 +10,7 @@ use super::replication::Pair;
 use super::tier::tiered;
 use crate::event::{Append, Event, Op, ReadStart, Reply, StreamSpec};
 use crate::shard::test_harness::{MemoryDisk, Rig, append_op, batch, command, config, target};
-use crate::shard::{ErasureDeadline, ShardConfig};
+use crate::shard::{ErasureDeadline, Shard, ShardConfig};
 
 /// The name of the deleted stream, and the body of its record. No other data has the first character.
 const NAME: &str = "#name";
@@ -194,6 +194,18 @@ fn the_finalization_makes_the_log_due_once_more() {
     rig.step(Event::FeatureLevel(FeatureLevel::LATEST));
     rig.advance_time(1000);
     assert_eq!(marked_count(&restart(rig)), Some(1));
+}
+
+#[test]
+fn the_finalization_makes_the_log_due_although_a_crash_has_preceded_its_checkpoint() {
+    let previous = ShardConfig { feature_level: FeatureLevel::PREVIOUS, ..config() };
+    let (mut rig, _) = rig_with_secret(previous);
+    rig.advance_time(600_000);
+    let mut rig = Rig::recover_at(config(), rig.disk, rig.now).expect("intact").0;
+    rig.advance_time(1000);
+    assert_eq!(rig.shard.log.deleted_bytes().map(|deleted| deleted.marked().count()), Some(1));
+    let restarted = Shard::recover(config(), &rig.disk).expect("intact").0;
+    assert!(restarted.dispatcher.erasure.has_counted_finalization);
 }
 
 #[test]

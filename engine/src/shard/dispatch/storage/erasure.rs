@@ -35,9 +35,8 @@ impl Dispatcher {
             self.erasure.needs_checkpoint = true;
         }
         // Version 0.8.0, which may have run until now, has kept the trimmed records of partly trimmed frames.
-        let was_finalized = step.cx.feature_level.enables(Feature::ExactErasure)
-            && !step.cx.config.feature_level.enables(Feature::ExactErasure);
-        if is_covered && was_finalized && !std::mem::replace(&mut self.erasure.has_counted_finalization, true) {
+        let is_finalized = step.cx.feature_level.enables(Feature::ExactErasure);
+        if is_covered && is_finalized && !std::mem::replace(&mut self.erasure.has_counted_finalization, true) {
             step.groups.count_deletion();
             self.erasure.needs_checkpoint = true;
         }
@@ -68,7 +67,7 @@ impl Dispatcher {
         step.cx.stats.erasure_delay_seconds = self.tier.erasure_delay_s(step).max(local_delay_s.into());
         // The disks of a halted node may hold the only copy of some records.
         let is_stopped = step.cx.halt.is_some() || step.cx.is_draining;
-        if planted!(is_stopped, FollowersSkipErasure => is_stopped || step.groups.iter().any(|it| it.leader_state.is_none()))
+        if is_stopped || planted!(false, FollowersSkipErasure => step.groups.iter().any(|it| it.leader_state.is_none()))
         {
             return;
         }

@@ -37,7 +37,9 @@ impl Indexer {
     /// Makes the cleaner try a due segment again. If it `may_drop_corrupt` bytes, `LOST` frames take their place.
     pub(crate) fn retry_for_erasure(&mut self, segment: SegmentNo, may_drop_corrupt: bool) {
         self.cleaner.stuck.remove(&segment);
-        self.cleaner.overdue.extend(may_drop_corrupt.then_some(segment));
+        if may_drop_corrupt {
+            self.cleaner.overdue.insert(segment);
+        }
     }
 }
 
