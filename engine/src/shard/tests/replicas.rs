@@ -1,5 +1,6 @@
 //! Replicas that come and go: configuration entries, and the commands that create, remove and force a replica.
 
+mod holes;
 mod nodes;
 
 use model::{BasinId, Failure, GroupId, Holder, NodeId, Unavailable};
