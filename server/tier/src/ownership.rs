@@ -197,7 +197,7 @@ impl TierClaim {
                         return self.record(Check { started_at, entry, standing });
                     }
                 },
-                None if self.is_used() => return Err(TierError::Unavailable(WRONG_BUCKET_MESSAGE.to_owned())),
+                None if self.is_used() => return Err(self.unowned_bucket_error()),
                 None => 1,
             };
             // If another claimant wins the race, the next iteration sees its claim.
@@ -207,11 +207,22 @@ impl TierClaim {
 
     /// Returns this deployment's generation if the bucket has lost its object. `listed` is the newest that it has.
     ///
-    /// An empty bucket has no recovery point, and a copy of the tier in the order of the names gets it last.
+    /// Only a process that has seen the object can tell, because an unfinished copy of the tier may lack it too. An
+    /// empty bucket, such as an unmounted directory, has no recovery point.
     async fn lost_generation(&self, bucket: &Bucket, listed: Option<&OwnerEntry>) -> Result<Option<u32>, TierError> {
-        let first = (self.is_used() && !self.is_superseded()).then_some(1);
-        let lost = self.owned_generation().or(first).filter(|own| listed.is_none_or(|entry| entry.number < *own));
+        let lost = self.owned_generation().filter(|own| listed.is_none_or(|entry| entry.number < *own));
         Ok(if lost.is_some() && bucket.recovery_point().await? != StoredPoint::Absent { lost } else { None })
+    }
+
+    /// Returns the error for a bucket without an owner that should hold this server's records.
+    fn unowned_bucket_error(&self) -> TierError {
+        TierError::Unavailable(format!(
+            "the bucket is empty or incomplete, but this server has records in its tier. Check that the directory is \
+             mounted and that this is the right bucket. To move a tier, copy all objects before starting the server \
+             with the new location. If only the object owner/00000001 is lost, create it with the text {}, without a \
+             line break",
+            self.id
+        ))
     }
 
     /// Returns the generation that the last check has found to be this deployment's.
@@ -256,7 +267,13 @@ impl TierClaim {
         // A cluster that has not claimed the tier yet has lost it if its origin has.
         let has_origin_lost =
             self.origin.as_ref().is_some_and(|origin| !is_copy_of(&owner, origin) && has_owned(origin));
-        let was_owner = has_origin_lost || has_owned(&self.id);
+        // This deployment's object may be too short to identify it. A deployment that has had one takes it for its own.
+        let is_remnant = |stored: &String| self.id.starts_with(stored.as_str());
+        let has_remnant = match self.owned_generation() {
+            Some(own) => own < entry.number && bucket.owner_of(own).await?.as_ref().is_none_or(is_remnant),
+            None => self.is_used() && !self.succeeds(&owner) && earlier.iter().any(is_remnant),
+        };
+        let was_owner = has_origin_lost || has_owned(&self.id) || has_remnant;
         // A deployment with records in the tier has some generation, so it recognises even an empty object.
         let must_be_own = self.owned_generation() == Some(entry.number) || (self.is_used() && !was_owner);
         if is_copy_of(&owner, &self.id) || (must_be_own && self.id.starts_with(&owner)) {
@@ -324,9 +341,6 @@ const USED_FILE: &str = "tier-used";
 const PREDECESSOR_FILE: &str = "tier-taken-from";
 /// Exists while the deployment is superseded, and contains the ID of its successor.
 const SUPERSEDED_FILE: &str = "tier-taken-by";
-/// The error for an empty bucket that should hold this server's records.
-const WRONG_BUCKET_MESSAGE: &str = "the bucket is empty, but this server has records in its tier. Check that the directory is mounted and that \
- this is the right bucket. To move a tier, copy all objects before starting the server with the new location";
 const ID_CHARS_MIN: usize = 12;
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -405,14 +419,36 @@ mod tests {
         first.check(&bucket).await.expect("the tier is unowned");
         first.mark_used();
         bucket.overwrite("recovery-point", "1\n".into()).await.expect("reachable");
-        for stored in [Some(&b"5f0c1d9e7a3b4c63"[..]), Some(b"5f\xb0c1d9e7a3b4c62"), Some(b"5f0"), Some(b""), None] {
-            stored.map_or_else(|| fs::remove_file(&object), |bytes| fs::write(&object, bytes)).expect("it exists");
+        for stored in [&b"5f0c1d9e7a3b4c63"[..], b"5f\xb0c1d9e7a3b4c62", b"5f0", b""] {
+            fs::write(&object, stored).expect("it exists");
             claim(ID, None, dir.path()).check(&bucket).await.expect("it is the owner");
             assert_eq!(bucket.owner().await.expect("reachable"), Some((1, ID.to_owned())), "{stored:?}");
         }
+        fs::remove_file(&object).expect("it exists");
+        let refusal = claim(ID, None, dir.path()).check(&bucket).await.expect_err("it may be an unfinished copy");
+        assert!(refusal.to_string().contains(ID) && !object.exists(), "{refusal}");
+        first.check(&bucket).await.expect("it has seen the object");
         bucket.claim_ownership(2, "").await.expect("reachable");
         first.check(&bucket).await.expect_err("the empty object is that of a successor");
         assert!(is_halted(&first));
+    }
+
+    #[tokio::test]
+    async fn owner_with_a_truncated_object_is_halted_by_a_takeover() {
+        const ID: &str = "5f0c1d9e7a3b4c62";
+        let dir = tempfile::tempdir().expect("a directory");
+        let bucket = bucket_in(dir.path(), "bucket");
+        let running = claim(ID, None, dir.path());
+        running.check(&bucket).await.expect("the tier is unowned");
+        running.mark_used();
+        let restarted = claim(ID, None, dir.path());
+        let stranger = claim("5f0d", None, &dir.path().join("stranger"));
+        bucket.repair_owner(1, "5f0").await.expect("reachable");
+        bucket.claim_ownership(2, "successor").await.expect("reachable");
+        for claim in [&running, &restarted, &stranger] {
+            claim.check(&bucket).await.expect_err("the successor owns the tier");
+        }
+        assert!(is_halted(&running) && is_halted(&restarted) && !is_halted(&stranger));
     }
 
     #[tokio::test]
