@@ -7,6 +7,7 @@ mod delete;
 mod deployments;
 pub(crate) mod location;
 pub(crate) mod manifest;
+mod outages;
 mod parent;
 mod selection;
 mod transfer;

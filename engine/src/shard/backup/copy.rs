@@ -21,7 +21,7 @@ use crate::format::frame::FrameHeader;
 use crate::format::peer::{RecordRange, SnapshotCursor};
 use crate::read::raw_frames::lost_frames;
 use crate::shard::backup::cut::{CutRange, CutStream, GroupCut, is_live, take_cut};
-use crate::shard::backup::holes::find_hole;
+use crate::shard::backup::holes::{SuspectedHole, find_hole};
 use crate::shard::backup::index::{Index, StoredRange, covered_bytes, encode_index};
 use crate::shard::backup::objects::{BackupChunk, BackupGroup, build_chunk, chunk_id};
 use crate::shard::backup::reuse::{ParentBackup, keep_continued, keep_needed_chunks};
@@ -189,6 +189,7 @@ impl GroupCopy {
     async fn complete_stream<I: BackupIo>(&mut self, io: &mut I, stream: &mut CutStream) -> Result<(), I::Error> {
         let mut attempts = 1;
         let mut suspected = None::<(StreamId, LostRange)>;
+        let mut rereads_count = 0;
         while let Some(missing) = self.first_missing(stream) {
             let current = stream.fetch_current(io).await?;
             let seq_num = missing.numbers.start;
@@ -197,9 +198,15 @@ impl GroupCopy {
                 // Since the search, one more read has failed, and the row has shown that no trim was the cause.
                 match suspected.take().filter(|(id, hole)| (*id, hole.seq_nums.start) == (missing.id, seq_num)) {
                     Some((id, hole)) => self.add_hole(stream, id, hole),
-                    None => suspected = Some((missing.id, find_hole(io, stream, &missing).await?)),
+                    None => match find_hole(io, stream, &missing).await? {
+                        SuspectedHole { is_readable: true, .. } if rereads_count < ATTEMPTS_MAX => rereads_count += 1,
+                        SuspectedHole { range, .. } => suspected = Some((missing.id, range)),
+                    },
                 }
                 self.copy_records(io, std::iter::once(&*stream)).await?;
+                if !self.first_missing(stream).is_some_and(is_same) {
+                    rereads_count = 0;
+                }
                 continue;
             }
             if stream.is_transactional() || current.as_ref().is_some_and(CutStream::is_transactional) {

@@ -6,6 +6,7 @@
 //! 1. Every coordinator pauses its commits, and finishes delivering the markers of earlier ones.
 //! 2. The keyed rows of the data groups. A committed offset therefore never exceeds the tail of its partition.
 //! 3. The streams of the data groups, and then those of the storage classes, each of which replaces its claim.
+//!    An unavailable class is left out. The backup waits for it after phase 4, and starts again if it returns.
 //! 4. The coordinators resume. If one has committed a transaction or changed since phase 1, the cut starts again.
 //! 5. The metadata group. It has the basin of every stream, unless that basin has been deleted. If the restore of a
 //!    topic has finished since phase 1, the cut starts again, because it may lack that topic's records.
@@ -87,11 +88,15 @@ pub(super) async fn take_cut<I: BackupIo>(
     loop {
         let (_, before) = read_metadata(&mut ios[0]).await?;
         let mut groups: Vec<_> = (1..=groups_count).map(|id| GroupCut::new(GroupId(id))).collect();
-        read_data_groups(ios, &mut groups, (PAUSE_MS_MIN << attempts).min(COMMIT_PAUSE_MS_MAX)).await?;
+        let pause_ms = (PAUSE_MS_MIN << attempts).min(COMMIT_PAUSE_MS_MAX);
+        let unavailable = read_data_groups(ios, &mut groups, pause_ms).await?;
         let (mut metadata, registry) = read_metadata(&mut ios[0]).await?;
         metadata.is_consistent = !has_finished_restore(&before, &registry);
         groups.insert(0, metadata);
         attempts += 1;
+        if attempts < CUT_ATTEMPTS_MAX && wait_for_any(&mut ios[0], unavailable).await? {
+            continue;
+        }
         match groups.iter().find(|group| !group.is_consistent).map(|group| group.id) {
             None => return Ok((groups, registry)),
             Some(id) if attempts == CUT_ATTEMPTS_MAX => return Err(BackupError::NoCut(id).into()),
@@ -114,23 +119,44 @@ fn has_finished_restore(before: &RegistryView, after: &RegistryView) -> bool {
     restored.any(|topic| before.topic_by_id(topic.basin, topic.id).is_none_or(|earlier| earlier.is_restoring))
 }
 
-/// Performs phases 1 to 4 once.
-async fn read_data_groups<I: BackupIo>(ios: &mut [I], groups: &mut [GroupCut], pause_ms: u32) -> Result<(), I::Error> {
+/// Returns true if one of the storage classes becomes available.
+async fn wait_for_any<I: BackupIo>(io: &mut I, classes: Vec<GroupId>) -> Result<bool, I::Error> {
+    for class in classes {
+        if io.try_fetch(first_page_request(class)).await?.is_some() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+const fn first_page_request(group: GroupId) -> BackupMessage {
+    BackupMessage { group, message: SnapshotMessage::FetchRows(SnapshotCursor::Start), frames: Vec::new() }
+}
+
+/// Performs phases 1 to 4 once. Returns the storage classes that were unavailable.
+async fn read_data_groups<I: BackupIo>(
+    ios: &mut [I],
+    groups: &mut [GroupCut],
+    pause_ms: u32,
+) -> Result<Vec<GroupId>, I::Error> {
     pause_commits(ios, groups, pause_ms).await?;
     for_each(ios, groups, async |io: &mut I, group: &mut GroupCut| group.read_head(io, |_, _| {}).await).await?;
     for_each(ios, groups, async |io: &mut I, group: &mut GroupCut| group.read_streams(io).await).await?;
     let claims = groups.iter().flat_map(|group| &group.streams).filter_map(|stream| stream.row.config.claimed_by());
     let mut classes = Vec::new();
+    let mut unavailable = Vec::new();
     for group in claims.collect::<BTreeSet<_>>() {
-        let message = SnapshotMessage::FetchRows(SnapshotCursor::Start);
-        let response = ios[0].try_fetch(BackupMessage { group, message, frames: Vec::new() }).await?;
-        classes.extend(response.map(|_| GroupCut::new(group)));
+        if ios[0].probe(first_page_request(group)).await? {
+            classes.push(GroupCut::new(group));
+        } else {
+            unavailable.push(group);
+        }
     }
     for_each(ios, &mut classes, async |io: &mut I, class: &mut GroupCut| class.read_head(io, |_, _| {}).await).await?;
     for_each(ios, &mut classes, async |io: &mut I, class: &mut GroupCut| class.read_streams(io).await).await?;
     for_each(ios, groups, async |io: &mut I, group: &mut GroupCut| group.resume_commits(io).await).await?;
     resolve_claims(groups, classes);
-    Ok(())
+    Ok(unavailable)
 }
 
 /// Returns once every coordinator has reported that it is quiet.

@@ -12,21 +12,32 @@ use crate::shard::backup::cut::{CutRange, CutStream};
 use crate::shard::backup::source::BackupIo;
 use crate::stream::lost::LostRange;
 
-/// Returns the records to leave out if the first one of `missing` stays unreadable. There is at least that one.
+/// The result of [`find_hole`].
+pub(super) struct SuspectedHole {
+    /// The records to leave out if the first one stays unreadable. There is at least that one.
+    pub(super) range: LostRange,
+    /// True if the search has read that record, so that the failure was transient.
+    pub(super) is_readable: bool,
+}
+
+/// Searches for the end of the unreadable records at the start of `missing`.
 pub(super) async fn find_hole<I: BackupIo>(
     io: &mut I,
     stream: &CutStream,
     missing: &CutRange,
-) -> Result<LostRange, I::Error> {
+) -> Result<SuspectedHole, I::Error> {
     let Range { start, end } = missing.numbers;
     let tail = stream.row.tail;
-    let (hole_end, timestamp, arrived_s) = match find_first_frame(io, stream, missing).await? {
+    let first = find_first_frame(io, stream, missing).await?;
+    let is_readable = first.is_some_and(|frame| frame.first_seq_num <= start && !frame.is_lost());
+    let (hole_end, timestamp, arrived_s) = match first {
         Some(frame) if frame.first_seq_num > start => (frame.first_seq_num, frame.first_timestamp, frame.arrived_s),
         Some(frame) => (frame.end_seq_num(), frame.last_timestamp, frame.arrived_s),
         None => (end, tail.timestamp, stream.row.written_s),
     };
     let timestamp = timestamp.min(tail.timestamp);
-    Ok(LostRange { seq_nums: start..hole_end.min(end), timestamp, arrived_s, aborted: None })
+    let range = LostRange { seq_nums: start..hole_end.min(end), timestamp, arrived_s, aborted: None };
+    Ok(SuspectedHole { range, is_readable })
 }
 
 /// Returns the first frame in `missing` that the server can read, or that stands for a hole with a known end.

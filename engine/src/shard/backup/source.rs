@@ -30,6 +30,8 @@ pub trait BackupIo {
     /// but remains unable to serve the request, as in an outage of its bucket.
     fn try_fetch(&mut self, request: BackupMessage)
     -> impl Future<Output = Result<Option<BackupMessage>, Self::Error>>;
+    /// Sends a request only once. Returns false if it has failed, but may succeed later.
+    fn probe(&mut self, request: BackupMessage) -> impl Future<Output = Result<bool, Self::Error>>;
     /// Pauses the commits of a group's transaction coordinator for up to `duration_ms`, or resumes them if that is 0.
     fn pause_commits(
         &mut self,

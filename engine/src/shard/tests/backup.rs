@@ -96,6 +96,10 @@ impl<F: FnMut(&mut Rig, &SnapshotMessage)> BackupIo for Source<'_, F> {
         }
     }
 
+    async fn probe(&mut self, request: BackupMessage) -> Result<bool, BackupError> {
+        Ok(self.try_fetch(request).await?.is_some())
+    }
+
     async fn pause_commits(&mut self, group: GroupId, duration_ms: u32) -> Result<CommitStatus, BackupError> {
         let reply = self.rig.request(Op::transaction(group, TransactionRequest::PauseCommits { duration_ms }));
         let Reply::Coordinator(response) = reply else { panic!("{reply:?}") };
@@ -187,7 +191,7 @@ pub(super) fn row_bytes(rig: &Rig, name: &str) -> Vec<u8> {
     w.finish()
 }
 
-fn trim(rig: &mut Rig, name: &str, up_to: u64) {
+pub(super) fn trim(rig: &mut Rig, name: &str, up_to: u64) {
     appended(rig.request(Op::Append(append_op(name, command("trim", &up_to.to_be_bytes())))));
 }
 
@@ -265,6 +269,10 @@ impl<I: BackupIo> BackupIo for Stalled<I> {
 
     async fn try_fetch(&mut self, request: BackupMessage) -> Result<Option<BackupMessage>, I::Error> {
         self.0.try_fetch(request).await
+    }
+
+    async fn probe(&mut self, request: BackupMessage) -> Result<bool, I::Error> {
+        self.0.probe(request).await
     }
 
     async fn pause_commits(&mut self, group: GroupId, duration_ms: u32) -> Result<CommitStatus, I::Error> {

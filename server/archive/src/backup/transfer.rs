@@ -1,7 +1,7 @@
 //! The I/O of a backup: requests on several connections, while earlier objects are still being written.
 
 use std::cell::Cell;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use api::Code;
@@ -22,14 +22,14 @@ use tokio::task::JoinSet;
 use super::deployments::{Deployments, Origin};
 use super::location::{BackupLocation, STARTED};
 use super::manifest::Copied;
+use super::outages::Outages;
 use super::parent;
 
 /// A backup in progress.
 pub(super) struct Transfer<'a> {
     /// True once the server has sent a valid response, which shows that the endpoint is right.
     has_responded: Cell<bool>,
-    /// True once records or a storage class have been unavailable for [`OUTAGE_MAX`]. Others then get no such wait.
-    has_outage: Cell<bool>,
+    outages: Outages,
     location: &'a BackupLocation,
     folder: &'a str,
     writes: Mutex<Writes>,
@@ -44,6 +44,15 @@ struct Writes {
     bytes: u64,
 }
 
+/// The transient failures after which a request is repeated, for up to [`OUTAGE_MAX`].
+#[derive(Clone, Copy)]
+enum Retry {
+    Always,
+    /// Those that no known outage explains.
+    UnlessOutage,
+    Never,
+}
+
 /// One connection of a backup to the server.
 struct Connection<'a> {
     client: HttpClient,
@@ -55,7 +64,7 @@ impl<'a> Transfer<'a> {
         let progress = progress::bytes("backing up", None);
         Self {
             has_responded: Cell::new(false),
-            has_outage: Cell::new(false),
+            outages: Outages::default(),
             location,
             folder,
             writes: Mutex::default(),
@@ -126,29 +135,29 @@ pub(super) async fn report_completion(endpoint: &Endpoint, started_ms: u64) {
 impl Connection<'_> {
     /// Returns the ID of the deployment, or `None` from a node before version 0.9.0, which does not know the request.
     async fn identify(&mut self) -> anyhow::Result<Option<NodeId>> {
-        match self.post(&BackupRequest::Identify, OUTAGE_MAX).await {
+        match self.post(&BackupRequest::Identify, Retry::Always).await {
             Ok(response) => Ok(Some(response.json()?)),
             Err(error) if error.downcast_ref().and_then(HttpError::code) == Some(Code::Invalid) => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    async fn read(&mut self, request: BackupMessage, retry_time: Duration) -> anyhow::Result<BackupMessage> {
-        let response = self.post(&BackupRequest::Read(request), retry_time).await?;
+    async fn read(&mut self, request: BackupMessage, retry: Retry) -> anyhow::Result<BackupMessage> {
+        let response = self.post(&BackupRequest::Read(request), retry).await?;
         Ok(BackupMessage::decode(&response.body).map_err(BackupError::from)?)
     }
 
-    async fn post(&mut self, request: &BackupRequest, retry_time: Duration) -> anyhow::Result<Response> {
-        let response = self.call(&Request::post(BACKUP_PATH).body(CONTENT_TYPE, request.encode()), retry_time).await;
+    async fn post(&mut self, request: &BackupRequest, retry: Retry) -> anyhow::Result<Response> {
+        let response = self.call(&Request::post(BACKUP_PATH).body(CONTENT_TYPE, request.encode()), retry).await;
         let response = response.with_context(|| CommandError::new("cannot back up the server"))?;
         self.transfer.has_responded.set(true);
         self.transfer.progress.inc(response.body.len() as u64);
         Ok(response)
     }
 
-    /// Sends a request, and repeats it for `retry_time`, across elections and restarts.
-    async fn call(&mut self, request: &Request, retry_time: Duration) -> Result<Response, HttpError> {
-        let mut backoff = Backoff::new(retry_time);
+    /// Sends a request, and repeats it across elections and restarts.
+    async fn call(&mut self, request: &Request, retry: Retry) -> Result<Response, HttpError> {
+        let mut backoff = Backoff::new(OUTAGE_MAX);
         let mut has_warned = false;
         loop {
             let error = match self.client.call(request).await {
@@ -156,11 +165,16 @@ impl Connection<'_> {
                 Err(error) => error,
             };
             let is_server_known = self.transfer.has_responded.get() || error.response().is_some();
-            if !(error.is_transient() && is_server_known && backoff.wait().await) {
+            let may_retry = match retry {
+                Retry::Always => true,
+                Retry::UnlessOutage => !self.transfer.outages.explain(&error, Instant::now()),
+                Retry::Never => false,
+            };
+            if !(error.is_transient() && is_server_known && may_retry && backoff.wait().await) {
                 return Err(error);
             }
             if !std::mem::replace(&mut has_warned, true) {
-                warn(&format!("{error}; retrying for up to {} s", retry_time.as_secs()));
+                warn(&format!("{error}; retrying for up to {} s", OUTAGE_MAX.as_secs()));
             }
         }
     }
@@ -170,23 +184,24 @@ impl BackupIo for Connection<'_> {
     type Error = anyhow::Error;
 
     async fn fetch(&mut self, request: BackupMessage) -> anyhow::Result<BackupMessage> {
-        self.read(request, OUTAGE_MAX).await
+        self.read(request, Retry::Always).await
     }
 
     async fn try_fetch(&mut self, request: BackupMessage) -> anyhow::Result<Option<BackupMessage>> {
-        let retry_time = if self.transfer.has_outage.get() { Duration::ZERO } else { OUTAGE_MAX };
-        match self.read(request, retry_time).await {
-            // If the whole server is unavailable, the next request for rows ends the backup.
-            Err(error) if error.downcast_ref().is_some_and(HttpError::is_transient) => {
-                self.transfer.has_outage.set(true);
-                Ok(None)
-            }
-            result => result.map(Some),
-        }
+        let result = self.read(request, Retry::UnlessOutage).await;
+        // If the whole server is unavailable, the next request for rows ends the backup.
+        let Some(error) = transient_error(&result) else { return result.map(Some) };
+        self.transfer.outages.record(error, Instant::now());
+        Ok(None)
+    }
+
+    async fn probe(&mut self, request: BackupMessage) -> anyhow::Result<bool> {
+        let result = self.read(request, Retry::Never).await;
+        if transient_error(&result).is_some() { Ok(false) } else { result.map(|_| true) }
     }
 
     async fn pause_commits(&mut self, group: GroupId, duration_ms: u32) -> anyhow::Result<CommitStatus> {
-        let response = self.post(&BackupRequest::PauseCommits { group, duration_ms }, OUTAGE_MAX).await?;
+        let response = self.post(&BackupRequest::PauseCommits { group, duration_ms }, Retry::Always).await?;
         Ok(response.json::<CommitStatus>().map_err(|_| BackupError::InvalidResponse)?)
     }
 
@@ -209,6 +224,10 @@ impl BackupIo for Connection<'_> {
         writes.running.spawn(async move { location.write(&folder, &name, object).await });
         Ok(())
     }
+}
+
+fn transient_error(result: &anyhow::Result<BackupMessage>) -> Option<&HttpError> {
+    result.as_ref().err()?.downcast_ref::<HttpError>().filter(|error| error.is_transient())
 }
 
 /// Groups that are copied at a time. Each builds a chunk in memory. A shard serves eight requests of backups at once.

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use model::limits::BATCH_RECORDS_MAX;
-use model::{Failure, GroupId, Position, Rejected};
+use model::{Failure, GroupId, Position, Rejected, Unavailable};
 use table::Row;
 
 use crate::event::{ReadBatch, ReadLimits, ReadReply, Reply};
@@ -43,6 +43,8 @@ pub(super) struct RecordsResponse {
     /// The largest result of a read so far, in bytes. `None` before the first result.
     largest_bytes: Option<usize>,
     deadline_us: u64,
+    /// True if a read has failed because the bucket is unreachable.
+    pub(super) has_tier_outage: bool,
 }
 
 /// The part of a response that belongs to one range.
@@ -75,6 +77,7 @@ impl RecordsResponse {
             frames_count: 0,
             largest_bytes: None,
             deadline_us: now_us + READING_US_MAX,
+            has_tier_outage: false,
         }
     }
 
@@ -119,8 +122,9 @@ impl RecordsResponse {
         } else if let Reply::Failed(Failure::Rejected(Rejected::Unwritten(tail))) = reply {
             // The stream has no records from there on.
             self.add(at, tail, |_| (0, 1));
-        } else if matches!(reply, Reply::Failed(Failure::Unavailable(_))) {
+        } else if let Reply::Failed(Failure::Unavailable(reason)) = reply {
             // The failure is transient, and the receiver requests the range again.
+            self.has_tier_outage |= reason == Unavailable::TierUnreachable;
             self.reads_count -= 1;
         } else {
             self.add_unavailable(at);

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use model::planted_bugs::planted;
-use model::{Feature, NodeId};
+use model::{Feature, NodeId, Unavailable};
 use tiering::{Chunk, ChunkList};
 
 use crate::event::{BackupMessage, Effects, Now, Read, Reply, ReplyTo};
@@ -386,7 +386,10 @@ fn backup_reply(group: &Group, mut response: RecordsResponse) -> Reply {
     let streams = &group.applied.streams;
     response.discard_unless(|range| streams.get(range.stream).is_some_and(|stream| stream.trim_point <= range.from));
     let reply = |(message, frames)| Reply::Backup(Box::new(BackupMessage { group: group.id, message, frames }));
-    response.finish(group).map_or_else(busy_reply, reply)
+    // A backup waits for each cause of failures separately.
+    let failure =
+        if response.has_tier_outage { Reply::Failed(Unavailable::TierUnreachable.into()) } else { busy_reply() };
+    response.finish(group).map_or(failure, reply)
 }
 
 /// Responses that are assembled at a time. Further requests are dropped, and their senders retry.

@@ -50,3 +50,18 @@ fn a_backup_names_the_streams_of_an_unavailable_class_and_has_all_others() {
     assert!(stream(&restored, "standard").is_none());
     assert_eq!(restored.read_all("native", 0).len(), 1);
 }
+
+#[test]
+fn a_record_that_the_search_for_a_hole_has_read_is_saved() {
+    let mut rig = Rig::new();
+    appended(rig.append("s", &[b"a"]));
+    let mut requests_count = 0;
+    let fail_two_copies = |rig: &mut Rig, message: &SnapshotMessage| {
+        let is_copy = matches!(message, SnapshotMessage::FetchRanges(_));
+        requests_count += u32::from(is_copy);
+        rig.shard.cx.is_draining = is_copy && requests_count <= 2;
+    };
+    let stored = back_up_while(&mut rig, fail_two_copies).unwrap();
+    assert_eq!(holes(&stored), []);
+    assert_eq!(stored.restore().read_all("s", 0).len(), 1);
+}
