@@ -13,6 +13,7 @@ import time
 import pytest
 
 from buckets import BUCKET, S3, FaultyProxy
+from harness.commands.backups import DENSE, finish, spawn
 from harness.commands.client_command import Cli
 from harness.protocols import raw_http
 from harness.servers import millrace_process
@@ -267,15 +268,69 @@ def test_class_with_a_corrupt_or_lost_journal_is_rebuilt_from_the_tier(server, t
     check(stream, 120, 140)
 
 
+def holders(folder, pattern, body):
+    return [path for path in folder.glob(pattern) if path.is_file() and body.encode() in path.read_bytes()]
+
+
+def test_a_rebuild_loses_only_the_records_without_an_intact_copy(tmp_path):
+    journal = tmp_path / "bucket/journal/standard"
+    with Millrace(tmp_path / "data", DRIVER, [*SMALL, *buckets(tmp_path)]) as server:
+        basin = basin_of(server, "standard")
+        holed, flipped = basin.create_stream(), basin.create_stream()
+        for stream, body in [(holed, "before"), (flipped, "before"), (holed, "removed commit"), (holed, "after")]:
+            assert stream.append(body).status == 200
+        late = basin.create_stream()
+        assert late.append("after").status == 200 and flipped.append("corrupt commit").status == 200
+        assert server.terminate() == 0
+        assert holders(journal, "files/*-copy-*", "corrupt commit"), "an orderly stop copies the last commit"
+        for copy in journal.glob("files/*-copy-*"):
+            copy.unlink()
+        (removed,), (corrupt,) = holders(journal, "*", "removed commit"), holders(journal, "*", "corrupt commit")
+        removed.unlink()
+        corrupt.write_bytes(corrupt.read_bytes().replace(b"corrupt commit", b"corrupt commiT"))
+
+        command = ["tier", "rebuild", f"file:{tmp_path}/bucket", "--class", "standard", "--accept-data-loss", *DENSE]
+        rebuilt = finish(spawn(*command))
+        assert rebuilt.returncode == 0 and removed.name in rebuilt.stdout and corrupt.name in rebuilt.stdout, rebuilt
+        assert f"{holed.name} has next sequence number 3, and is missing 1 record" in rebuilt.stdout
+        assert f"records 1-1 of {flipped.name} were corrupt" in rebuilt.stdout
+        server.start()
+        holed, flipped, late = (reopen(stream, server) for stream in (holed, flipped, late))
+        assert (bodies(flipped), bodies(late)) == (["before"], ["after"])
+        assert holed.read(seq_num=1).status == 500
+        name = f"{basin.name}/{holed.name}"
+        marked = finish(spawn("cluster", "mark-lost", "--yes", name, 1, "--endpoint", server.target))
+        assert marked.returncode == 0, marked
+        assert [record["body"] for record in holed.read(seq_num=0).json()["records"]] == ["before", "after"]
+
+
+def test_a_corrupt_local_file_of_a_class_is_downloaded_again(tmp_path):
+    with Millrace(tmp_path / "data", DRIVER, [*SMALL, *buckets(tmp_path)]) as server:
+        stream = basin_of(server, "standard").create_stream()
+        assert stream.append("sole record").status == 200
+        # The restart empties the cache.
+        server.kill()
+        stream = reopen(stream, server.start())
+        wait_until(lambda: metric(server, "streams", "standard") == 1, "the class is open")
+        (segment,) = holders(server.data, "standard.tmp/*/*.seg", "sole record")
+        with segment.open("r+b") as file:
+            file.seek(file.read().index(b"sole record"))
+            file.write(b"S")
+        stream.read(seq_num=0)
+        wait_until(lambda: not segment.exists(), "the shard drops its local files")
+        assert bodies(stream) == ["sole record"]
+        assert "a local file is corrupt" in server.log_end()
+
+
 @pytest.mark.full
 def test_a_class_survives_bad_objects_and_a_scrub_repairs_its_journal(server, tmp_path):
     bucket = tmp_path / "bucket"
     stream = basin_of(server, "standard").create_stream()
     assert stream.append("sole record").status == 200
-    holders = lambda pattern: [path for path in bucket.glob(pattern) if b"sole record" in path.read_bytes()]
-    wait_until(lambda: holders("journal/standard/files/*-copy-*-????????"), "the commit has its second copy")
+    copies = "journal/standard/files/*-copy-*-????????"
+    wait_until(lambda: holders(bucket, copies, "sole record"), "the commit has its second copy")
     server.kill()
-    (commit,) = holders("journal/standard/*-*")
+    (commit,) = holders(bucket, "journal/standard/*-*", "sole record")
     for path in (commit, bucket / "journal/standard/begun", bucket / "place"):
         path.unlink()
     owner = bucket / "owner/00000001"

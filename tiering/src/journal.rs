@@ -130,6 +130,19 @@ impl JournalLocation {
         Err(TierError::Lost(format!("{part} is corrupt or missing")))
     }
 
+    /// Reads a committed object from its slot, or else from `bundle`. See [`Slots::read`].
+    async fn read_commit(
+        &self,
+        slot: Slot,
+        missing_zones: &[usize],
+        bundle: Option<Bundle>,
+    ) -> Result<JournalObject, TierError> {
+        match self.slots.read(slot, missing_zones).await {
+            Ok(contents) => Ok(contents),
+            Err(error) => self.read_instead(slot, bundle, error).await,
+        }
+    }
+
     /// Reads a committed object from `bundle`, because its slot has failed with `error`.
     async fn read_instead(
         &self,
@@ -142,27 +155,13 @@ impl JournalLocation {
         contents.inspect(|_| tracing::warn!(%error, "reading the second copy of a journal object")).ok_or(error)
     }
 
-    /// Deletes objects in the background: the slots that `slots` returns for each zone index, and the blob parts in
-    /// `parts`. The next owner cleans up after any failure.
-    fn delete(&self, slots: impl Fn(usize) -> Vec<Slot>, parts: Vec<String>) {
+    /// Starts to delete the slots that `slots` returns for each zone index, and the objects `parts` of the home bucket.
+    /// Each task returns true if it has deleted all objects of its bucket.
+    fn delete(&self, slots: impl Fn(usize) -> Vec<Slot>, parts: Vec<String>) -> JoinSet<bool> {
         let names = |zone| slots(zone).into_iter().map(|slot| self.slots.name(slot)).collect::<Vec<_>>();
         let zones = self.slots.buckets().iter().enumerate().map(|(zone, bucket)| (bucket.clone(), names(zone)));
-        for (bucket, mut names) in zones.chain([(self.home.clone(), parts)]).filter(|(_, names)| !names.is_empty()) {
-            tokio::spawn(async move {
-                let mut in_flight = JoinSet::new();
-                loop {
-                    while in_flight.len() < DELETES_MAX
-                        && let Some(name) = names.pop()
-                    {
-                        let bucket = bucket.clone();
-                        in_flight.spawn(async move { bucket.delete(&name).await });
-                    }
-                    if !matches!(in_flight.join_next().await, Some(Ok(Ok(())))) {
-                        return;
-                    }
-                }
-            });
-        }
+        let buckets = zones.chain([(self.home.clone(), parts)]).filter(|(_, names)| !names.is_empty());
+        buckets.map(|(bucket, names)| delete_all(bucket, names)).collect()
     }
 }
 
@@ -193,7 +192,9 @@ impl Journal {
             return Err(journal_missing_error(&location));
         }
         let mut journal = Self::new(location, last.unwrap_or_default(), Slot::first(epoch));
-        journal.restore_files(dir, &listed, &bundles).await?;
+        if let Some(lost) = journal.restore_files(dir, &listed, &bundles).await?.pop() {
+            return Err(TierError::Lost(lost.reason));
+        }
         // The last object may exist in only one bucket, where a later owner could miss it. Commit it again as the first
         // object of this epoch.
         journal.commit().await?;
@@ -203,7 +204,7 @@ impl Journal {
         // The previous owner may have stored further bundles before it was fenced.
         journal.bundles.extend(journal.location.list_bundles().await.unwrap_or(bundles));
         journal.delete_unneeded();
-        journal.delete_orphans(&listed).await;
+        drop(tokio::spawn(journal.sweep()));
         Ok(journal)
     }
 
@@ -305,7 +306,7 @@ impl Journal {
     }
 
     /// Deletes the released slots, their bundles and the replaced blobs, unless the journal still references one of
-    /// them. Its references may come from the bucket. The next owner deletes the unreferenced objects that this leaves.
+    /// them. Its references may come from the bucket. A sweep deletes the unreferenced objects that this leaves.
     fn delete_unneeded(&mut self) {
         let replaced = std::mem::take(&mut self.replaced);
         let slots = std::mem::take(&mut self.released);
@@ -317,14 +318,11 @@ impl Journal {
             return location.home.monitor().skipped_deletion(&reason);
         }
         let mut objects: Vec<_> = replaced.into_iter().flat_map(|blob| location.blob_objects(blob)).collect();
-        // A bundle of a later epoch belongs to a successor. One that ends its epoch outlives its last slot, because the
-        // next owner has committed that object again.
-        let is_unneeded = |it: &&Bundle| it.first < *next && !it.slots().any(|slot| contents.references_slot(slot));
-        while let Some(oldest) = bundles.first().filter(is_unneeded) {
+        while let Some(oldest) = bundles.first().filter(|it| it.is_unneeded(contents, *next)) {
             objects.push(location.bundle_name(*oldest));
             bundles.pop_first();
         }
-        location.delete(|_| slots.clone(), objects);
+        location.delete(|_| slots.clone(), objects).detach_all();
     }
 
     /// Confirms that no other node had taken over the journal when this call started. A commit gives the same
@@ -337,8 +335,13 @@ impl Journal {
         retry_with_timeout(|| self.location.slots.check_not_fenced(self.next)).await
     }
 
-    /// Restores the journal's files into `dir`.
-    async fn restore_files(&self, dir: &Path, listed: &SlotListing, bundles: &[Bundle]) -> Result<(), TierError> {
+    /// Restores the journal's files into `dir`. Returns the objects without an intact copy, whose ranges stay zero.
+    async fn restore_files(
+        &self,
+        dir: &Path,
+        listed: &SlotListing,
+        bundles: &[Bundle],
+    ) -> Result<Vec<LostObject>, TierError> {
         let failed = |error: std::io::Error| TierError::Unavailable(format!("{}: {error}", dir.display()));
         let write = |writes: &[FileWrite]| {
             // An object may also contain writes to files that have since been removed.
@@ -368,46 +371,37 @@ impl Journal {
         downloads.extend(self.contents.referenced_slots().map(JournalDownload::Object));
         let mut in_flight = JoinSet::new();
         let mut bytes = 0;
+        let mut lost = Vec::new();
         loop {
             while in_flight.len() < FETCHES_MAX
                 && bytes < FETCH_BYTES_MAX
                 && let Some(next) = downloads.pop()
             {
-                let next_bytes =
-                    if let JournalDownload::Object(slot) = &next { listed.bytes(*slot) } else { PART_BYTES };
+                let slot = if let JournalDownload::Object(slot) = &next { Some(*slot) } else { None };
+                let next_bytes = slot.map_or(PART_BYTES, |slot| listed.bytes(slot));
                 let fetched = next.fetch(Arc::clone(&self.location), listed, bundles);
                 bytes += next_bytes;
-                in_flight.spawn(async move { (fetched.await, next_bytes) });
+                in_flight.spawn(async move { (fetched.await, slot, next_bytes) });
             }
-            let Some(finished) = in_flight.join_next().await else { return write(&self.contents.writes) };
-            let (writes, fetched_bytes) = finished.map_err(|error| TierError::Unavailable(error.to_string()))?;
-            write(&writes?)?;
+            let Some(finished) = in_flight.join_next().await else { break };
+            let (writes, slot, fetched_bytes) = finished.map_err(|error| TierError::Unavailable(error.to_string()))?;
+            match writes {
+                Ok(writes) => write(&writes)?,
+                Err(TierError::Lost(reason)) => lost.push(LostObject { slot, reason }),
+                Err(error @ TierError::Unavailable(_)) => return Err(error),
+            }
             bytes -= fetched_bytes;
         }
+        write(&self.contents.writes).map(|()| lost)
     }
+}
 
-    /// Deletes the unreferenced objects that earlier owners left behind.
-    async fn delete_orphans(&self, listed: &SlotListing) {
-        let Self { location, contents, next, .. } = self;
-        let needed: BTreeSet<_> = contents.referenced_slots().collect();
-        // Delete a slot only in the zones where it was listed as filled: another zone may have a fence with the same
-        // name.
-        let orphans =
-            |zone| listed.filled_in(zone).filter(|slot| slot.epoch < next.epoch && !needed.contains(slot)).collect();
-        let blobs = contents.files.values().filter_map(StoredFile::blob).flat_map(|blob| location.blob_objects(blob));
-        let referenced: BTreeSet<_> = blobs.chain(self.bundles.iter().map(|it| location.bundle_name(*it))).collect();
-        let folder = location.blobs_folder();
-        let epoch_prefix = format!("{:08x}", next.epoch);
-        let parts = location
-            .home
-            .list_sizes(&folder)
-            .await
-            .unwrap_or_default()
-            .into_iter()
-            .filter(|(name, _)| *name < epoch_prefix);
-        let parts = parts.map(|(name, _)| format!("{folder}/{name}")).filter(|name| !referenced.contains(name));
-        location.delete(orphans, parts.collect());
-    }
+/// An object of a journal that has no intact copy.
+struct LostObject {
+    /// The slot of a commit, or `None` for a part of a whole file.
+    slot: Option<Slot>,
+    /// A message that names the object.
+    reason: String,
 }
 
 /// An object that a new owner must download.
@@ -432,14 +426,28 @@ impl JournalDownload {
         let bundle = if let Self::Object(slot) = &self { bundle_of(bundles, *slot) } else { None };
         async move {
             match self {
-                Self::Object(slot) => match location.slots.read(slot, &missing_zones).await {
-                    Ok(contents) => Ok(contents.writes),
-                    Err(error) => Ok(location.read_instead(slot, bundle, error).await?.writes),
-                },
+                Self::Object(slot) => Ok(location.read_commit(slot, &missing_zones, bundle).await?.writes),
                 Self::Part { object, name, offset } => {
                     Ok(vec![FileWrite { name, offset, bytes: location.read_part(&object).await? }])
                 }
             }
+        }
+    }
+}
+
+/// Deletes objects until one deletion fails. Returns true if none has.
+async fn delete_all(bucket: Bucket, mut names: Vec<String>) -> bool {
+    let mut in_flight = JoinSet::new();
+    loop {
+        while in_flight.len() < DELETES_MAX
+            && let Some(name) = names.pop()
+        {
+            let bucket = bucket.clone();
+            in_flight.spawn(async move { bucket.delete(&name).await });
+        }
+        let Some(deleted) = in_flight.join_next().await else { return true };
+        if !matches!(deleted, Ok(Ok(()))) {
+            return false;
         }
     }
 }

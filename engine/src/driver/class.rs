@@ -18,6 +18,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::thread::{self, JoinHandle};
+use std::time::Duration;
 
 use crossbeam_channel::{Receiver, TryRecvError, bounded};
 use model::{BasinId, GroupId, Halt, Unavailable};
@@ -88,6 +89,8 @@ struct ClassShardOwner {
     last_halt: Option<Halt>,
     /// The time at which corrupt local files last closed the shard.
     refreshed_us: Option<u64>,
+    /// The last result of [`ClassRunner::close`].
+    closing: Option<Receiver<()>>,
 }
 
 enum ClassShardState {
@@ -116,6 +119,7 @@ impl ClassShardOwner {
             failed_us: None,
             last_halt: None,
             refreshed_us: None,
+            closing: None,
         }
     }
 
@@ -139,6 +143,18 @@ impl ClassShardOwner {
             };
             let now_us = self.setup.context.shared.clock.mono_us();
             sleep_on(&doorbells, self.next_deadline_us().map(|at_us| at_us.saturating_sub(now_us)), has_input);
+        }
+        self.close();
+        if let Some(closing) = self.closing {
+            let _ = closing.recv_timeout(CLOSE_WAIT);
+        }
+    }
+
+    /// Closes the shard in an orderly way. It may open again at once.
+    fn close(&mut self) {
+        let state = std::mem::replace(&mut self.state, ClassShardState::Closed { until_us: 0 });
+        if let ClassShardState::Open(runner) = state {
+            self.closing = Some(runner.close());
         }
     }
 
@@ -177,7 +193,7 @@ impl ClassShardOwner {
         if term != self.term && !self.in_flight.is_busy() {
             self.in_flight.fail_all(&self.not_owner_reason(), &Unavailable::LeaderUnreachable);
             self.term = term;
-            self.state = ClassShardState::Closed { until_us: 0 };
+            self.close();
         }
         self.open_if_due(now);
         self.reject_unservable(now, term);
@@ -410,7 +426,8 @@ impl ClassShardOwner {
                 return;
             }
             ClassShardState::Open(runner) => {
-                let stats = runner.stats();
+                let mut stats = runner.stats();
+                stats.erasure_delay_seconds = stats.erasure_delay_seconds.max(runner.sweep_journal(now));
                 runner.report_errors(&stats, now);
                 runner.scrub_journal(&stats);
                 stats
@@ -434,6 +451,8 @@ const fn needs_shard(op: &Op) -> bool {
 const DROPS_MAX: usize = 1024;
 /// Maximum time that a request waits for the journal to open, in microseconds.
 const OPEN_WAIT_US: u64 = 10_000_000;
+/// Maximum time that a stop waits for the second copies of the latest commits.
+const CLOSE_WAIT: Duration = Duration::from_secs(2);
 /// Bounds of the retry backoff, which grows with the duration of the outage. Requests are rejected immediately during
 /// the backoff.
 const RETRY_US_MIN: u64 = 1_000_000;

@@ -96,6 +96,12 @@ pub enum FileChange {
     Remove(PathBuf),
     /// Changes no file, but starts to verify and repair the stored objects in the background.
     Scrub,
+    /// Changes no file, but deletes the objects that the journal no longer references. Must be submitted on its own.
+    /// Its callback is dropped if some may remain, which does not affect later changes.
+    Sweep,
+    /// Changes no file. Must be submitted on its own, and last. It completes after the journal has been dropped, once
+    /// the latest commits have their second copies.
+    Close,
 }
 
 impl JournalHandle {

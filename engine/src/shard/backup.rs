@@ -24,6 +24,7 @@ pub use coordinators::transactions::CommitStatus;
 pub use self::ancestry::Ancestry;
 pub use self::copy::{Backup, BackupHole, back_up};
 pub use self::log_writer::{LogFile, RestoreIo};
+pub(crate) use self::objects::build_chunk;
 pub use self::objects::{BackupChunk, BackupGroup};
 pub use self::reader::{GroupContents, RecordReader, RestoreError};
 pub use self::restore::restore_backup;

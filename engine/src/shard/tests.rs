@@ -27,6 +27,7 @@ mod hosting;
 mod identity;
 mod idle_consumer_groups;
 mod indivisible;
+mod journal_salvage;
 mod keyed_rows;
 mod lease;
 mod lineage;

@@ -23,7 +23,7 @@ use model::{FeatureLevel, GroupId};
 use serde_json::json;
 use tier::feature_level::read_level;
 use tier::listing::GroupListing;
-use tier::rebuild::rebuild;
+use tier::rebuild::{Rebuilt, rebuild};
 use tier::{open_express, takeover};
 use tiering::bucket::Bucket;
 use tiering::{Chunk, ChunkId};
@@ -56,8 +56,8 @@ enum TierCommand {
     /// Example: `curl -s SERVER/metrics | millrace tier cost URL`. The default prices are those of S3 Standard in
     /// us-east-1, in US dollars.
     Cost(CostArgs),
-    /// Rebuild the lost or corrupt journal of a storage class from the tier. The last seconds of its records are LOST.
-    /// Stop all servers first
+    /// Rebuild the lost or corrupt journal of a storage class from the tier and from its intact parts. Records that
+    /// are in neither are LOST. Stop all servers first
     Rebuild(RebuildArgs),
     /// Verify the chunks that a restore or rebuild has adopted, and then allow the servers to delete the other objects
     /// from before it. This cannot be undone
@@ -90,8 +90,8 @@ struct RebuildArgs {
     express: String,
     #[command(flatten)]
     skip: SkipArgs,
-    /// Confirm that all records that are in the journal but not yet in the tier will be lost, even if the journal is
-    /// intact. Required
+    /// Confirm that the records in the lost or corrupt parts of the journal will be lost, unless the tier has them.
+    /// Required
     #[arg(long, required = true)]
     accept_data_loss: bool,
 }
@@ -261,7 +261,8 @@ async fn hand_back(bucket: &Bucket, args: &HandBackArgs) -> anyhow::Result<Repor
 }
 
 async fn rebuild_journal(bucket: &Arc<Bucket>, args: &RebuildArgs) -> anyhow::Result<Report> {
-    let (streams, losses) = rebuild(bucket, &open_express(&args.express)?, args.class, args.skip.skip_seq_nums).await?;
+    let Rebuilt { streams, losses, journal_losses, corrupt_records } =
+        rebuild(bucket, &open_express(&args.express)?, args.class, args.skip.skip_seq_nums).await?;
     let streams_count = pluralize(streams.len() as u64, "stream");
     let mut text =
         format!("rebuilt the journal with {streams_count}; any acknowledged records beyond these tails are lost\n");
@@ -289,12 +290,23 @@ async fn rebuild_journal(bucket: &Arc<Bucket>, args: &RebuildArgs) -> anyhow::Re
             "has_unfinished_upload": is_cut_short,
         }));
     }
+    for loss in &journal_losses {
+        writeln!(text, "in the old journal, {loss}")?;
+    }
+    let mut corrupt_rows = Vec::new();
+    for (name, seq_nums) in &corrupt_records {
+        let last = seq_nums.end - 1;
+        writeln!(text, "  records {}-{last} of {name} were corrupt, and are lost", seq_nums.start)?;
+        corrupt_rows.push(json!({ "name": name, "first_seq_num": seq_nums.start, "last_seq_num": last }));
+    }
     writeln!(text, "{}", args.skip.describe(None))?;
     text += "after checking the streams, run `millrace tier confirm-restore` to allow the deletion of old objects";
     losses.iter().for_each(|loss| output::note(loss));
     let objects = pluralize(losses.len() as u64, "object");
     let failure = (!losses.is_empty()).then(|| anyhow!("the rebuild is incomplete: {objects} missing or corrupt"));
-    Ok(Report { json: json!({ "streams": rows, "losses": losses }), text, failure })
+    let json =
+        json!({ "streams": rows, "losses": losses, "journal_losses": journal_losses, "corrupt_records": corrupt_rows });
+    Ok(Report { json, text, failure })
 }
 
 #[cfg(test)]

@@ -74,6 +74,7 @@ impl TierContext {
             has_changes: false,
             copying: JoinSet::new(),
             scrubbing: JoinSet::new(),
+            on_close: None,
         };
         drop(runtime.spawn(committer.run(receiver, interval)));
         // If the send fails, the committer has stopped and has already reported the reason to the shard.
@@ -93,6 +94,8 @@ struct JournalCommitter {
     /// The background jobs, at most one of each kind.
     copying: JoinSet<Result<Upkeep, TierError>>,
     scrubbing: JoinSet<Result<Upkeep, TierError>>,
+    /// The callback of [`FileChange::Close`].
+    on_close: Option<CommitCallback>,
 }
 
 impl JournalCommitter {
@@ -110,7 +113,7 @@ impl JournalCommitter {
                 Some(scrubbed) = self.scrubbing.join_next() => self.finish_upkeep(scrubbed),
                 received = receiver.recv() => match received {
                     Some((changes, done)) => self.enqueue(changes, done),
-                    None => return,
+                    None => return self.close().await,
                 },
                 Some(Ok((name, uploaded, done))) = self.uploads.join_next() => match uploaded {
                     Ok(uploaded) => {
@@ -142,6 +145,17 @@ impl JournalCommitter {
         }
     }
 
+    /// Stores the second copies of the latest commits. The next owner's sweep deletes them once they are unneeded.
+    async fn close(mut self) {
+        self.uploads.abort_all();
+        self.scrubbing.abort_all();
+        self.copying.spawn(guard(Arc::clone(&self.context), self.journal.copy()));
+        while self.copying.join_next().await.is_some() {}
+        if let Some(done) = self.on_close {
+            done(Ok(()));
+        }
+    }
+
     /// A job fails only before it has stored anything.
     fn finish_upkeep(&mut self, result: Result<Result<Upkeep, TierError>, JoinError>) {
         if let Ok(Ok(upkeep)) = result {
@@ -150,6 +164,19 @@ impl JournalCommitter {
     }
 
     fn enqueue(&mut self, changes: Vec<FileChange>, done: CommitCallback) {
+        if matches!(changes[..], [FileChange::Close]) {
+            self.on_close = Some(done);
+            return;
+        }
+        if matches!(changes[..], [FileChange::Sweep]) {
+            let sweep = guard(Arc::clone(&self.context), self.journal.sweep());
+            tokio::spawn(async move {
+                if sweep.await == Ok(true) {
+                    done(Ok(()));
+                }
+            });
+            return;
+        }
         for change in changes {
             if matches!(change, FileChange::Scrub) && self.scrubbing.is_empty() {
                 self.scrubbing.spawn(guard(Arc::clone(&self.context), self.journal.scrub()));
@@ -170,7 +197,7 @@ impl JournalCommitter {
 
 /// Runs a background job if this node may change the tier. A second check after the job could fail transiently, and the
 /// journal would then never delete the copies that the job has stored.
-async fn guard(context: Arc<TierContext>, job: impl Future<Output = Upkeep>) -> Result<Upkeep, TierError> {
+async fn guard<T>(context: Arc<TierContext>, job: impl Future<Output = T>) -> Result<T, TierError> {
     context.guarded(async { Ok(()) }).await?;
     Ok(job.await)
 }
@@ -182,7 +209,7 @@ pub(crate) fn apply(journal: &mut Journal, change: FileChange) -> Option<PathBuf
         FileChange::Write { path, offset, bytes } => journal.write(file_name_of(&path), offset, bytes),
         FileChange::Remove(path) => journal.remove(&file_name_of(&path)),
         FileChange::Put(path) => return Some(path),
-        FileChange::Scrub => {}
+        FileChange::Scrub | FileChange::Sweep | FileChange::Close => {}
     }
     None
 }

@@ -1,31 +1,42 @@
 //! `millrace tier rebuild`: replaces the lost or corrupt journal of a storage class with one built from the tier's
-//! chunks.
+//! chunks, and from what remains of that journal.
 
+use std::fs::DirBuilder;
+use std::ops::Range;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::Path;
 use std::sync::Arc;
 
-use anyhow::{Context as _, bail};
-use engine::driver::{FileChange, restore_class};
-use engine::shard::{CATALOG_FORMAT, RestoredStream, load_recent_batches};
+use anyhow::{Context as _, bail, ensure};
+use engine::driver::{FileChange, restore_class, salvage_class};
+use engine::shard::{CATALOG_FORMAT, RestoredStream, SalvagedRecords, load_recent_batches};
 use model::GroupId;
 use model::claim::CLASS_SHARDS_MAX;
 use peers::identity::random;
-use tiering::TierError;
 use tiering::bucket::Bucket;
-use tiering::inventory::load_group;
-use tiering::journal::Journal;
+use tiering::inventory::{InventoryStore as _, load_group};
+use tiering::journal::admin::salvage;
+use tiering::journal::{Journal, JournalLocation};
+use tiering::{TierError, chunk_name, create};
 
 use super::journal::{apply, file_name_of, journal_locations};
 use super::listing::BucketStore;
 
-/// Rebuilds the journal from the tier. Each stream skips `skipped` sequence numbers.
-///
-/// Returns the restored streams, and a description of each missing or corrupt object. Such objects do not prevent it.
-pub async fn rebuild(
-    tier: &Arc<Bucket>,
-    express: &[Bucket],
-    group: GroupId,
-    skipped: u32,
-) -> anyhow::Result<(Vec<RestoredStream>, Vec<String>)> {
+/// The result of [`rebuild`].
+#[derive(Debug)]
+pub struct Rebuilt {
+    /// The restored streams.
+    pub streams: Vec<RestoredStream>,
+    /// A description of each missing or corrupt catalog and chunk.
+    pub losses: Vec<String>,
+    /// A description of each object of the old journal that is known to have had no intact copy.
+    pub journal_losses: Vec<String>,
+    /// The stream name and the sequence numbers of each corrupt append in those objects that is still recognisable.
+    pub corrupt_records: Vec<(String, Range<u64>)>,
+}
+
+/// Rebuilds the journal. Each stream skips `skipped` sequence numbers. Missing or corrupt objects do not prevent it.
+pub async fn rebuild(tier: &Arc<Bucket>, express: &[Bucket], group: GroupId, skipped: u32) -> anyhow::Result<Rebuilt> {
     let place = journal_locations(tier, express, CLASS_SHARDS_MAX)
         .remove(&group)
         .context("rebuilding the Express class requires its buckets. Pass them with --express")?;
@@ -34,19 +45,41 @@ pub async fn rebuild(
     }
     let nonce = u64::from_le_bytes(random()?);
     let dir = std::env::temp_dir().join(format!("millrace-rebuild-{nonce:016x}"));
-    let mut objects = load_group(&BucketStore(tier), group, CATALOG_FORMAT).await?;
-    load_recent_batches(&BucketStore(tier), &mut objects).await?;
-    let losses = objects.losses();
-    let stored = async {
-        let (changes, streams) = restore_class(objects, &dir, skipped)?;
-        let mut journal = Journal::reset(place, nonce).await?;
-        store(&mut journal, changes).await?;
-        anyhow::Ok(streams)
-    };
-    let streams = stored.await;
+    let rebuilt = rebuild_in(&dir, tier, place, group, skipped, nonce).await;
     // The directory holds only copies of data that is in the buckets.
     let _ = std::fs::remove_dir_all(&dir);
-    Ok((streams?, losses.iter().map(ToString::to_string).collect()))
+    rebuilt
+}
+
+async fn rebuild_in(
+    dir: &Path,
+    tier: &Arc<Bucket>,
+    place: Arc<JournalLocation>,
+    group: GroupId,
+    skipped: u32,
+    nonce: u64,
+) -> anyhow::Result<Rebuilt> {
+    let old = dir.join("old");
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(&old);
+    created.with_context(|| format!("cannot create {}", old.display()))?;
+    let journal_losses = salvage(&place, &old).await?;
+    let inventory = BucketStore(tier);
+    let mut objects = load_group(&inventory, group, CATALOG_FORMAT).await?;
+    let SalvagedRecords { chunks, corrupt: corrupt_records } = salvage_class(&mut objects, &old)?;
+    for (chunk, object) in chunks {
+        let name = chunk_name(group, chunk.id);
+        create(&**tier, &name, object.into()).await?;
+        let stored = inventory.read_indexes(group, vec![(chunk.id, chunk.bytes)]).await?;
+        ensure!(!stored.is_empty(), "{name} is missing or corrupt after its upload; check the bucket, and try again");
+        objects.chunks.extend(stored);
+    }
+    load_recent_batches(&inventory, &mut objects).await?;
+    let losses = objects.losses();
+    // A gap in a stream is then a loss, and the records after it stay.
+    objects.corrupt.extend_from_slice(&journal_losses);
+    let (changes, streams) = restore_class(objects, &dir.join("new"), skipped)?;
+    store(&mut Journal::reset(place, nonce).await?, changes).await?;
+    Ok(Rebuilt { streams, losses, journal_losses, corrupt_records })
 }
 
 async fn store(journal: &mut Journal, changes: Vec<FileChange>) -> Result<(), TierError> {
@@ -57,5 +90,7 @@ async fn store(journal: &mut Journal, changes: Vec<FileChange>) -> Result<(), Ti
             journal.put_file(name, uploaded);
         }
     }
-    journal.commit().await
+    journal.commit().await?;
+    journal.copy().await;
+    Ok(())
 }

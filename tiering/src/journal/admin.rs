@@ -1,9 +1,14 @@
-//! Offline administration of journals: verification and reset. No server may have the journal open.
+//! Offline administration of journals: verification, salvage and reset. No server may have the journal open.
 
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
 use std::sync::Arc;
 
-use super::format::{JournalObject, Slot, strip_checksum};
-use super::{JOURNALS, Journal, JournalLocation};
+use super::copies::bundle_of;
+use super::format::{FileWrite, JournalObject, Slot, strip_checksum};
+use super::{JOURNALS, Journal, JournalLocation, LostObject};
 use crate::bucket::Bucket;
 use crate::conditional_put::Sink as _;
 use crate::lookup::TierError;
@@ -27,6 +32,51 @@ impl Journal {
             Err(failure @ TierError::Unavailable(_)) => Err(failure),
         }
     }
+}
+
+/// Restores what remains of a journal's files into the empty directory `dir`, and changes nothing in the buckets.
+/// Returns a message for each object that is known to have no intact copy.
+///
+/// The ranges of a missing commit stay zero. Those of a corrupt one get its bytes, so the caller must verify them.
+///
+/// # Errors
+///
+/// Fails if a bucket is unavailable, or the directory cannot be written.
+pub async fn salvage(place: &Arc<JournalLocation>, dir: &Path) -> Result<Vec<String>, TierError> {
+    let listed = place.slots.list().await?.merge();
+    let bundles = place.list_bundles().await?;
+    let committed: BTreeSet<_> = listed.filled().chain(bundles.iter().flat_map(|bundle| bundle.slots())).collect();
+    let mut lost = Vec::new();
+    for slot in committed.into_iter().rev() {
+        match place.read_commit(slot, &[], bundle_of(&bundles, slot)).await {
+            Ok(last) => {
+                let journal = Journal::new(Arc::clone(place), last, slot);
+                lost.extend(journal.restore_files(dir, &listed, &bundles).await?);
+                break;
+            }
+            Err(TierError::Lost(reason)) => lost.push(LostObject { slot: Some(slot), reason }),
+            Err(error @ TierError::Unavailable(_)) => return Err(error),
+        }
+    }
+    lost.sort_by_key(|object| object.slot);
+    for slot in lost.iter().filter_map(|object| object.slot) {
+        for bucket in place.slots.buckets() {
+            let object = TierError::unless_lost(bucket.get_object(&place.slots.name(slot)).await)?;
+            for write in object.as_ref().and_then(JournalObject::decode_unverified).iter().flat_map(|it| &it.writes) {
+                // The name and the offset may be corrupt too.
+                let _ = write_if_unwritten(dir, write);
+            }
+        }
+    }
+    Ok(lost.into_iter().map(|object| object.reason).collect())
+}
+
+/// Applies a write if its range exists and has only zeros.
+fn write_if_unwritten(dir: &Path, FileWrite { name, offset, bytes }: &FileWrite) -> std::io::Result<()> {
+    let file = File::options().read(true).write(true).open(dir.join(name))?;
+    let mut current = vec![0; bytes.len()];
+    file.read_exact_at(&mut current, *offset)?;
+    if current.iter().all(|byte| *byte == 0) { file.write_all_at(bytes, *offset) } else { Ok(()) }
 }
 
 /// Lists the names of the journals that have objects in a bucket.

@@ -13,7 +13,7 @@
 use bytes::{Buf as _, BufMut as _, Bytes};
 
 use super::JournalLocation;
-use super::format::{Slot, append_checksum, strip_checksum};
+use super::format::{JournalObject, Slot, append_checksum, strip_checksum};
 use crate::conditional_put::Sink as _;
 use crate::lookup::TierError;
 
@@ -41,6 +41,14 @@ impl Bundle {
         (self.first..=self.last()).contains(&slot)
     }
 
+    /// Returns true if the owner whose next object is `contents`, in the slot `next`, may delete this bundle.
+    ///
+    /// A bundle of a later epoch belongs to a successor. One that ends its epoch outlives its last slot, because the
+    /// next owner has committed that object again.
+    pub(super) fn is_unneeded(self, contents: &JournalObject, next: Slot) -> bool {
+        self.first < next && !self.slots().any(|slot| contents.references_slot(slot))
+    }
+
     pub(super) fn encode(objects: &[Bytes]) -> Bytes {
         let mut out = Vec::with_capacity(objects.iter().map(|object| 8 + object.len()).sum());
         for object in objects {
@@ -61,7 +69,7 @@ impl Bundle {
         Some(objects)
     }
 
-    fn parse(file: &str) -> Option<Self> {
+    pub(super) fn parse(file: &str) -> Option<Self> {
         let (epoch, range) = file.split_once("-copy-")?;
         let (first, count) = range.split_once('-')?;
         // The narrow types keep later additions from overflowing.

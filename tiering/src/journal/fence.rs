@@ -42,8 +42,18 @@ impl SlotListing {
         self.0.values().filter(|slots| slots.is_empty()).count()
     }
 
+    /// Returns the number of buckets that responded.
+    pub(super) fn zones_count(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Returns the listing of one bucket that has all objects, so that reads with it repair nothing.
+    pub(super) fn merge(self) -> Self {
+        Self(BTreeMap::from([(0, self.filled().map(|slot| (slot, self.bytes(slot))).collect())]))
+    }
+
     /// Returns the slots that contain journal objects. A slot appears once for each bucket that has it.
-    fn filled(&self) -> impl Iterator<Item = Slot> + '_ {
+    pub(super) fn filled(&self) -> impl Iterator<Item = Slot> + '_ {
         self.0.keys().flat_map(|zone| self.filled_in(*zone))
     }
 
@@ -157,6 +167,8 @@ impl Slots {
         let mut reads = JoinSet::new();
         let mut buckets = self.buckets().iter().enumerate().filter(|(zone, _)| !missing_zones.contains(zone));
         let mut last_error = TierError::Lost(format!("{name} is missing"));
+        // An unreachable bucket may have an intact copy.
+        let mut outage = None;
         loop {
             // Try the next bucket if this one fails or stalls.
             let has_next = buckets.next().is_some_and(|(_, bucket)| {
@@ -171,7 +183,7 @@ impl Slots {
                 Ok(reads.join_next().await)
             };
             match read {
-                Ok(None) => return Err(last_error),
+                Ok(None) => return Err(outage.unwrap_or(last_error)),
                 Ok(Some(Ok(Ok(object)))) => {
                     let Some(contents) = JournalObject::decode(&object) else {
                         last_error = self.corrupt_error(slot);
@@ -184,7 +196,8 @@ impl Slots {
                     }
                     return Ok(contents);
                 }
-                Ok(Some(Ok(Err(failure)))) => last_error = failure,
+                Ok(Some(Ok(Err(failure @ TierError::Lost(_))))) => last_error = failure,
+                Ok(Some(Ok(Err(failure @ TierError::Unavailable(_))))) => outage = Some(failure),
                 Ok(Some(Err(_))) | Err(_) => {}
             }
         }
@@ -272,7 +285,7 @@ impl JournalLocation {
         bundles: &[Bundle],
         epoch: u64,
     ) -> Result<(u64, Option<JournalObject>), TierError> {
-        let responses_count = listed.0.len();
+        let responses_count = listed.zones_count();
         let committed = listed.filled().chain(bundles.iter().map(|bundle| bundle.last()));
         let filled = committed.filter(|slot| slot.epoch == epoch).map(|slot| slot.number).max();
         // Skip ahead with a growing stride to overtake an owner that is still writing.

@@ -170,7 +170,16 @@ impl JournalObject {
 
     /// Decodes an object. Returns `None` if it is corrupt or has a newer format.
     pub(super) fn decode(object: &Bytes) -> Option<Self> {
-        let mut reader = FieldReader(strip_checksum(object)?);
+        Self::decode_fields(strip_checksum(object)?)
+    }
+
+    /// Decodes an object despite a wrong checksum. Any field of the result may be corrupt.
+    pub(super) fn decode_unverified(object: &Bytes) -> Option<Self> {
+        Self::decode_fields(object.slice(..object.len().checked_sub(size_of::<u32>())?))
+    }
+
+    fn decode_fields(fields: Bytes) -> Option<Self> {
+        let mut reader = FieldReader(fields);
         if reader.take(MAGIC.len())? != MAGIC[..] {
             return None;
         }

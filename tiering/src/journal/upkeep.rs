@@ -1,10 +1,10 @@
-//! The background jobs with which the owner of a journal keeps a second copy of each object: it uploads
-//! [bundles](super::copies), and scrubs the stored objects.
+//! The background jobs of a journal's owner: it uploads [bundles](super::copies), scrubs the stored objects, and sweeps
+//! the unreferenced ones.
 //!
-//! The jobs run concurrently with commits, so they can store an object that the journal has released meanwhile. The
-//! owner therefore passes their results to [`Journal::finish_upkeep`].
+//! The jobs run concurrently with commits, so the first two can store an object that the journal has released
+//! meanwhile. The owner therefore passes their results to [`Journal::finish_upkeep`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -57,8 +57,7 @@ impl Journal {
         let bundles: Vec<_> = self.bundles.iter().copied().collect();
         let blobs: Vec<_> = self.contents.files.values().filter_map(StoredFile::blob).collect();
         async move {
-            // An upload of the previous owner may have ended after this one has opened the journal.
-            let mut upkeep = Upkeep { bundles: location.list_bundles().await.unwrap_or_default(), ..Upkeep::default() };
+            let mut upkeep = Upkeep::default();
             // The bucket reports its failures, and the next pass starts again.
             let _ = location.scrub_slots(slots, &bundles, &mut upkeep).await;
             for (blob, bytes) in blobs {
@@ -70,6 +69,36 @@ impl Journal {
                 }
             }
             upkeep
+        }
+    }
+
+    /// Lists the journal's objects, and deletes those that it will never reference again. A deletion may have failed,
+    /// and a previous owner may have stored an object after its deletion. Returns true if no such object remains.
+    ///
+    /// Whole files of this epoch stay, because their upload precedes their reference. They have no records.
+    pub fn sweep(&self) -> impl Future<Output = bool> + use<> {
+        let location = Arc::clone(&self.location);
+        let contents = self.contents.clone();
+        let next = self.next;
+        // The last stored object still references the replaced blobs.
+        let blobs = contents.files.values().filter_map(StoredFile::blob).chain(self.replaced.iter().copied());
+        let referenced: BTreeSet<_> = blobs.flat_map(|blob| location.blob_objects(blob)).collect();
+        async move {
+            let folder = location.blobs_folder();
+            let Ok(listed) = location.slots.list().await else { return false };
+            let Ok(files) = location.home.list_sizes(&folder).await else { return false };
+            let epoch_prefix = format!("{:08x}", next.epoch);
+            let is_orphan = |file: &String| match Bundle::parse(file) {
+                Some(bundle) => bundle.is_unneeded(&contents, next),
+                None => *file < epoch_prefix && !referenced.contains(&format!("{folder}/{file}")),
+            };
+            let files = files.into_iter().map(|(file, _)| file).filter(is_orphan);
+            let parts: Vec<_> = files.map(|file| format!("{folder}/{file}")).collect();
+            // Delete a slot only in the zones where it was listed as filled: another zone may have a fence with the
+            // same name.
+            let is_unneeded = |slot: &Slot| *slot < next && !contents.references_slot(*slot);
+            let deletions = location.delete(|zone| listed.filled_in(zone).filter(is_unneeded).collect(), parts);
+            !deletions.join_all().await.contains(&false) && listed.zones_count() == location.slots.buckets().len()
         }
     }
 

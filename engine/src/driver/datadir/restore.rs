@@ -15,11 +15,13 @@ use crate::driver::datadir::clear::clear_directory;
 use crate::driver::datadir::directory::{DataDirectory, RESTORE_MARKER, check_has_no_log};
 use crate::driver::datadir::manage::add_drives;
 use crate::driver::datadir::text_file::sync_dir;
+use crate::driver::io::mmap::DiskImage;
 use crate::driver::io::segment_files::{LogDir, create_private_dir, create_private_file};
 use crate::driver::journal::FileChange;
 use crate::driver::start_error::StartError;
 use crate::shard::{
-    CheckpointCopy, RestoredLog, RestoredStream, ShardConfig, Skip, TieredGroup, noted_basins, restore, restored_level,
+    CheckpointCopy, RestoredLog, RestoredStream, SalvagedRecords, ShardConfig, Skip, TieredGroup, noted_basins,
+    restore, restored_level, salvage_journal,
 };
 use crate::stream::state::seconds;
 
@@ -175,6 +177,30 @@ pub enum RestoreClassError {
     /// The log cannot be written to the directory.
     #[error("cannot write the restored log to {}", .0.display())]
     Write(PathBuf, #[source] io::Error),
+    /// The files of the old journal cannot be read.
+    #[error(transparent)]
+    Read(#[from] StartError),
+}
+
+/// Adds the state of an old journal, whose files are in `dir`, to its group's data in the tier. See
+/// [`salvage_journal`].
+///
+/// # Errors
+///
+/// If a catalog is corrupt, or the directory cannot be read.
+pub fn salvage_class(group: &mut TieredGroup, dir: &Path) -> Result<SalvagedRecords, RestoreClassError> {
+    let image = DiskImage::open(&LogDir::at(dir.to_owned()))?;
+    let config = ShardConfig { has_tier: true, ..restored_class_config(group, dir) };
+    let salvaged = salvage_journal(&config, &image, group);
+    match image.into_read_error(true) {
+        Some(error) => Err(error.into()),
+        None => salvaged.map_err(RestoreClassError::Corrupt),
+    }
+}
+
+fn restored_class_config(group: &TieredGroup, dir: &Path) -> ShardConfig {
+    let feature_level = restored_level(std::slice::from_ref(group));
+    ShardConfig { feature_level, ..NodeConfig::new(dir.to_owned()).class_config(group.id) }
 }
 
 /// Creates the log of a storage class in `dir` from its group's data in the tier. Returns the changes to commit to the
@@ -189,8 +215,7 @@ pub fn restore_class(
     skipped: u32,
 ) -> Result<(Vec<FileChange>, Vec<RestoredStream>), RestoreClassError> {
     let log = LogDir::at(dir.to_owned());
-    let feature_level = restored_level(std::slice::from_ref(&group));
-    let config = ShardConfig { feature_level, ..NodeConfig::new(dir.to_owned()).class_config(group.id) };
+    let config = restored_class_config(&group, dir);
     let (files, streams) = restore(&config, vec![group], &[], skip_now(skipped)).map_err(RestoreClassError::Corrupt)?;
     let written = create_private_dir(dir).and_then(|()| write_log(&log, &files, config.segment_bytes));
     written.map_err(|error| RestoreClassError::Write(dir.to_owned(), error))?;

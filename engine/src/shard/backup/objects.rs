@@ -76,7 +76,7 @@ pub(super) const fn chunk_id(number: u32) -> ChunkId {
 }
 
 /// Builds a chunk from frames in any order. Returns `None` if there are none.
-pub(super) fn build_chunk(
+pub(crate) fn build_chunk(
     group: GroupId,
     id: ChunkId,
     compression: Compression,

@@ -162,3 +162,50 @@ async fn a_last_object_without_an_intact_copy_is_named_and_not_taken_for_the_end
     buckets.home.overwrite(&copy, "corrupt".into()).await.unwrap();
     assert!(matches!(buckets.open(2).await, Err(TierError::Lost(reason)) if reason.contains(&name)));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_salvage_keeps_all_other_commits_and_the_bytes_of_a_corrupt_one() {
+    let (buckets, mut journal) = TestBuckets::with_journal(1, "a").await;
+    for (offset, bytes) in [(2, "b"), (3, "c"), (4, "de")] {
+        journal.write("log".into(), offset, bytes.into());
+        journal.commit().await.unwrap();
+    }
+    let bucket = &buckets.zones[0].1;
+    let [missing, corrupt] = [2, 4].map(|at| journal.location.slots.name(Slot::first(1).advance(at)));
+    bucket.delete(&missing).await.unwrap();
+    let mut object = bucket.get_object(&corrupt).await.unwrap().to_vec();
+    *object.iter_mut().nth_back(4).unwrap() = b'!';
+    bucket.overwrite(&corrupt, object.into()).await.unwrap();
+    assert!(matches!(buckets.open(2).await, Err(TierError::Lost(_))));
+
+    let dir = tempdir().unwrap();
+    let lost = admin::salvage(&journal.location, dir.path()).await.unwrap();
+    assert!(matches!(&lost[..], [first, last] if first.contains(&missing) && last.contains(&corrupt)), "{lost:?}");
+    assert_eq!(fs::read(dir.path().join("log")).unwrap(), b"ha\0cd!\0\0");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_sweep_deletes_what_a_previous_owner_has_stored_late() {
+    let (buckets, mut previous) = TestBuckets::with_journal(1, "deleted").await;
+    let late_copy = previous.copy();
+    let (mut journal, _) = buckets.open(2).await.unwrap();
+    let bucket = &buckets.zones[0].1;
+    let name = journal.location.slots.name(Slot::first(2));
+    let object = bucket.get_object(&name).await.unwrap();
+    journal.remove("log");
+    journal.commit().await.unwrap();
+    sleep(Duration::from_secs(1)).await;
+    late_copy.await;
+    assert!(!journal.location.list_bundles().await.unwrap().is_empty());
+    let restored = journal.location.slots.name(Slot::first(1).advance(1));
+    for name in [&name, &restored] {
+        bucket.overwrite(name, object.clone()).await.unwrap();
+    }
+
+    assert!(journal.sweep().await);
+    assert_eq!(journal.location.list_bundles().await.unwrap(), []);
+    let listed = journal.location.slots.list().await.unwrap();
+    assert_eq!(listed.filled().collect::<Vec<_>>(), [Slot::first(2).advance(1)]);
+    buckets.zones[0].0.inject_always(Fault::Refused);
+    assert!(!journal.sweep().await);
+}
