@@ -2,6 +2,7 @@
 
 pub(crate) mod basin_deletion;
 pub(crate) mod pending;
+pub(crate) mod skipped_ids;
 pub mod token_lease;
 pub mod tokens;
 

@@ -45,7 +45,7 @@ pub struct Rewind {
     /// The number of sequence numbers that each stream skips.
     pub skipped_count: u64,
     /// The term and index of the last entry before the rewind, if the tier's history shares all committed entries up to
-    /// it. `None` after an [`Abandonment`], where each history has entries that the other lacks.
+    /// it. `None` if each history may have entries that the other lacks, as after an [`Abandonment`].
     pub kept: Option<(u64, u64)>,
     /// The next step.
     pub stage: RewindStage,
@@ -156,6 +156,13 @@ impl Lineage {
         self.writer = Some(TierWriter { term: rewind.term, last_index: 0 });
         self.rewind = Some(rewind);
         self.conflict = None;
+    }
+
+    /// Returns true if the leader of `term` has found no other history in the tier. An old copy starts in a new term,
+    /// so this shows that a log which ends in `term` has not continued from one.
+    #[must_use]
+    pub fn is_checked_in(&self, term: u64) -> bool {
+        self.conflict.is_none() && self.writer.is_some_and(|writer| writer.term == term)
     }
 
     /// Records that the entry at `last_index` was the last of `term`.

@@ -12,6 +12,7 @@ use model::pool::{Occupancy, Usage};
 use model::{AccessToken, BasinId, BasinName, Holder, Pool, TokenId};
 
 use crate::event::TokenChange;
+use crate::metadata::skipped_ids::skipped_count;
 use crate::metadata::tokens::AccessTokens;
 use crate::metadata::{Basin, Metadata};
 
@@ -57,14 +58,11 @@ impl PendingBasins {
         )
     }
 
-    /// Skips some IDs, whose number depends on the time, unless this leader has already allocated one.
-    ///
-    /// A leader that has not checked the tier may run on an old copy. The other history has then used the next IDs, and
-    /// its Standard and Express streams would appear in the new basin.
+    /// Skips some IDs for a basin that is created at `wall_ms`, unless this leader has already allocated one. See
+    /// [`super::skipped_ids`].
     pub(crate) const fn avoid_ids_of_other_history(&mut self, applied_state: &Metadata, wall_ms: u64) {
-        const SKIPPED_MIN: u64 = 1 << 20;
         if self.last_id == 0 {
-            self.last_id = applied_state.last_id() + SKIPPED_MIN + wall_ms % SKIPPED_MIN;
+            self.last_id = applied_state.last_id() + skipped_count(wall_ms);
         }
     }
 

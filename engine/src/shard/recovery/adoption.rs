@@ -57,7 +57,7 @@ impl AdoptionJob {
         let records_deletions = planted!(deletions::continues_history(self, position), RecoveryRevivesStream => false);
         if self.leader.group == GroupId::METADATA {
             let deleted = if records_deletions { deletions::deleted_metadata(self, &catalog) } else { Vec::new() };
-            changes.extend(names::find_basins(store, catalog).await?);
+            changes.extend(names::find_basins(self, store, catalog).await?);
             changes.extend(deleted);
             return Ok(changes);
         }

@@ -221,6 +221,7 @@ fn describe_streams(
         now_s: now_s(step.now),
         topic_rows: basins.iter().flat_map(|info| topic_rows(&group.applied.keyed_rows, info.id)).collect(),
         basins,
+        last_basin_id: group.applied.metadata.last_id(),
     };
     group.leader_state().lineage.awaits_job = true;
     step.effects.push(Effect::Tier(TierJob::Adopt(job)));
@@ -319,12 +320,12 @@ fn stage_claim(step: &mut Step<'_>, slot: GroupSlot, claim: &AdoptedClaim) -> bo
     true
 }
 
-/// Stages a basin that was created after the last one that group 0 has known.
+/// Stages a basin that group 0 has never known.
 fn stage_basin(step: &mut Step<'_>, rewind: Rewind, info: &BasinInfo) {
     let group = step.groups.metadata();
     // In one history, a later basin of the same name shows that the earlier one was deleted.
     let is_name_free = rewind.kept.is_some() || group.basin(&info.name).is_none();
-    if info.id.0 > group.applied.metadata.last_id() && is_name_free {
+    if group.applied.metadata.name_of(info.id).is_none() && is_name_free {
         step.stage_put_basin(Basin { info: Arc::new(info.clone()), request_key: None }, None);
     }
 }

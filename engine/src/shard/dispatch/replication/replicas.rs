@@ -137,7 +137,9 @@ impl Dispatcher {
     fn force_replica(&mut self, step: &mut Step<'_>, id: GroupId, recovery: &Recovery, skipped_count: u32) -> Change {
         let slot = self.slot_or_new(step, id);
         let group = &mut step.groups[slot];
-        let kept = Some((group.applied_term, group.applied_index));
+        // Unlike a stream, a basin or a topic does not show whether an old copy has used it since the newest catalog.
+        let may_have_diverged = id == GroupId::METADATA && !group.applied.lineage.is_checked_in(group.applied_term);
+        let kept = (!may_have_diverged).then_some((group.applied_term, group.applied_index));
         let rewinds_count = rewinds_between(group.applied_term, recovery.term);
         let skipped_count = u64::from(skipped_count) * u64::from(rewinds_count);
         let rewind = Rewind { term: recovery.term, skipped_count, kept, stage: RewindStage::Skipping(0) };

@@ -3,7 +3,8 @@
 //! A catalog is a complete and checksummed state of its group, and states how far IDs had been allocated. It therefore
 //! records the deletion of everything below that mark which it lacks. That holds only if the catalog continues the
 //! survivor's own history. After an abandonment, both histories have allocated the same IDs, and the operator has given
-//! up the changes of the other one, including its deletions.
+//! up the changes of the other one, including its deletions. A survivor of group 0 that may be an old copy is treated
+//! in the same way.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -36,12 +37,15 @@ pub(super) fn deleted_streams<'a>(
     let live = rows.filter(|row| row.lifecycle == Lifecycle::Active && !dropped.contains(&row.basin));
     let live: BTreeSet<_> = live.map(|row| row.id).collect();
     // A later write shows that the survivor is an old copy which has continued without its bucket.
-    let catalog_s = u64::from(job.now_s).saturating_sub(age.as_secs()) + CLOCK_SKEW_S_MAX;
-    let known = job
-        .streams
-        .iter()
-        .filter(|it| generation_of(it.id) <= group.generation && u64::from(it.written_s) <= catalog_s);
+    let catalog_s = u64::from(job.now_s).saturating_sub(age.as_secs());
+    let known =
+        job.streams.iter().filter(|it| generation_of(it.id) <= group.generation && is_idle_since(it, catalog_s));
     known.filter(|stream| stream.claimed_by.is_none() && !live.contains(&stream.id)).collect()
+}
+
+/// Returns true if the survivor has not written to a stream after `time_s` (Unix seconds) of the lost history.
+pub(super) fn is_idle_since(stream: &SurvivingStream, time_s: u64) -> bool {
+    u64::from(stream.written_s) <= time_s + CLOCK_SKEW_S_MAX
 }
 
 /// Returns the deletions of the survivor's basins and topics that `catalog` has deleted.
@@ -65,5 +69,5 @@ pub(super) fn deleted_metadata(job: &AdoptionJob, catalog: &SnapshotPage) -> Vec
     changes
 }
 
-/// The time by which the clock of a lost node may have been ahead of that of the bucket, in seconds.
+/// The time by which the clock of a lost node may have been ahead of that of the bucket or of another node, in seconds.
 const CLOCK_SKEW_S_MAX: u64 = 10;

@@ -5,15 +5,17 @@
 
 use std::collections::BTreeMap;
 
-use model::GroupId;
 use model::lineage::restores_between;
 use model::planted_bugs::planted;
+use model::{BasinId, GroupId};
 use tiering::TierError;
 use tiering::catalogs::CatalogObject;
 use tiering::inventory::InventoryStore;
 
+use super::deletions::is_idle_since;
 use super::unusable_objects;
 use crate::log::tier_job::{AdoptedChange, AdoptedClaim, AdoptionJob, SurvivingStream};
+use crate::metadata::skipped_ids::was_skipped_for;
 use crate::shard::checkpoint::page::SnapshotPage;
 use crate::shard::recovery::restore::{decode_catalog, keep_newest};
 use crate::stream::state::Lifecycle;
@@ -44,6 +46,8 @@ pub(super) async fn find_claims(
         let Some(class_group) = row.config.claimed_by() else { continue };
         let rival = own.get(&(row.basin, &row.name));
         let yields_name = |rival: &SurvivingStream| match job.rewind.kept {
+            // A Native stream that was written after the claim belongs to an old copy, and was never deleted there.
+            Some(_) if rival.claimed_by.is_none() && !is_idle_since(rival, row.created_ms / 1000) => false,
             Some(_) => generation_of(row.id) >= generation_of(rival.id),
             // Generations order the streams of one history only. A Native stream keeps its name, and the other one is
             // set aside. The class shards have followed the history in the tier, so a local claim is the older one.
@@ -65,8 +69,9 @@ pub(super) async fn find_claims(
 }
 
 /// Returns the basins in the newest catalog of group 0, and the later ones in the notes of all groups, in the order of
-/// their creation. The leader skips those that it has known.
+/// their creation. It omits those that group 0 has known.
 pub(super) async fn find_basins(
+    job: &AdoptionJob,
     store: &impl InventoryStore,
     catalog: SnapshotPage,
 ) -> Result<Vec<AdoptedChange>, TierError> {
@@ -78,7 +83,14 @@ pub(super) async fn find_basins(
     }
     // A note has only the name of a basin, and the catalog also its settings.
     basins.extend(catalog.basins.into_iter().map(|(info, _)| (info.id, info)));
-    Ok(basins.into_values().map(AdoptedChange::Basin).collect())
+    let own: BTreeMap<_, _> = job.basins.iter().map(|info| (info.id, info)).collect();
+    // An old copy that has created a basin has skipped the IDs of the other history.
+    let is_skipped = |id: BasinId| {
+        let next = own.range(id..).next().filter(|(next_id, _)| !basins.contains_key(next_id));
+        job.rewind.kept.is_none() && next.is_some_and(|(_, next)| was_skipped_for(next, id))
+    };
+    let unknown = basins.values().filter(|info| info.id.0 > job.last_basin_id || is_skipped(info.id));
+    Ok(unknown.cloned().map(AdoptedChange::Basin).collect())
 }
 
 /// The notes of a group.
