@@ -87,7 +87,7 @@ pub use worker_port::WorkerPort;
 
 pub use crate::driver::datadir::attach::METADATA_LOG_FACTOR;
 pub use crate::driver::datadir::clear::clear_directory;
-pub use crate::driver::datadir::corrupt_logs::{corrupt_logs, set_log_aside};
+pub use crate::driver::datadir::corrupt_logs::{corrupt_logs, quarantine_log};
 pub use crate::driver::datadir::directory::{
     check_has_no_log, directory_level, init_directory, keeps_second_copies, set_directory_level, set_groups_count,
 };

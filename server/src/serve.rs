@@ -13,7 +13,7 @@ use anyhow::Context as _;
 use cli::exit::{EXIT_ADDRESS, EXIT_CORRUPT, EXIT_IN_USE, EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
 use cli::{missing_volume, sizing};
 use cluster::{Cluster, ClusterMode};
-use engine::driver::{DriverKind, Node, NodeConfig, StartError, directory_level, set_log_aside};
+use engine::driver::{DriverKind, Node, NodeConfig, StartError, directory_level, quarantine_log};
 use engine::shard::Remedy;
 use model::config::MeteredClass;
 use node::auth::network::NetworkGuard;
@@ -330,7 +330,7 @@ fn stop_workers(
     Arc::into_inner(node)
 }
 
-/// Starts the node. A cluster member skips a corrupt part of a log, and sets aside a log that is unusable,
+/// Starts the node. A cluster member skips a corrupt part of a log, and quarantines a log that is unusable,
 /// because the other replicas have that data.
 fn start_node(mut config: NodeConfig, cluster: Option<&Cluster>) -> Result<Node, StartError> {
     let io_error = |operation: &str, config: &NodeConfig, source| StartError::Io {
@@ -351,15 +351,15 @@ fn start_node(mut config: NodeConfig, cluster: Option<&Cluster>) -> Result<Node,
                     return started;
                 }
             }
-            Some(Remedy::SetLogAside) => {
-                let path = set_log_aside(&config.dir, *shard);
-                let path = path.map_err(|source| io_error("set aside a corrupt log in", &config, source))?;
+            Some(Remedy::QuarantineLog) => {
+                let path = quarantine_log(&config.dir, *shard);
+                let path = path.map_err(|source| io_error("quarantine a corrupt log in", &config, source))?;
                 let problem =
                     error.text.split_once(". Nothing was changed").map_or(&*error.text, |(problem, _)| problem);
                 tracing::error!(
                     problem,
                     path = %path.display(),
-                    "set aside a corrupt log; it is deleted when its replicas have been replaced"
+                    "quarantined a corrupt log; it is deleted when its replicas have been replaced"
                 );
             }
         }

@@ -271,14 +271,14 @@ def test_a_node_with_an_unusable_log_keeps_it_until_it_has_caught_up(cluster, pa
     before = {path.name: path.read_bytes() for path in segments(corrupted)}
 
     corrupted.spawn()
-    wait_until(lambda: "set aside a corrupt log" in corrupted.log(), "the node starts", 60)
+    wait_until(lambda: "quarantined a corrupt log" in corrupted.log(), "the node starts", 60)
     first.spawn()
     wait_until(lambda: cluster.status().get("placement", {}).get("without_quorum"), "the node does not vote", 60)
-    aside = corrupted.data / "log" / "00.corrupt"
-    assert {path.name: path.read_bytes() for path in aside.glob("*.seg")} == before
+    quarantined = corrupted.data / "log" / "00.corrupt"
+    assert {path.name: path.read_bytes() for path in quarantined.glob("*.seg")} == before
     second.spawn()
     cluster.wait_until_healthy()
-    wait_until(lambda: not aside.exists(), "the corrupt log is deleted", 60)
+    wait_until(lambda: not quarantined.exists(), "the corrupt log is deleted", 60)
     cluster.move_leader(f"{basin.name}/s", corrupted)
     assert [stream.read(seq_num=at, count=1).json()["records"][0]["body"] for at in range(24)] == bodies
 
@@ -297,7 +297,7 @@ def test_a_node_restores_its_identity_and_a_truncated_log_without_an_operator(cl
     flip_bits(damaged.data / "millrace.toml", [100])
     os.truncate(segments(damaged)[0], 0)
     damaged.spawn()
-    wait_until(lambda: "log is partly corrupt" in damaged.log() or "set aside" in damaged.log(), "the node starts", 60)
+    wait_until(lambda: "log is partly corrupt" in damaged.log() or "quarantine" in damaged.log(), "the node starts", 60)
     cluster.wait_until_healthy()
     cluster.move_leader(f"{basin.name}/s", damaged)
     assert [record["body"] for record in stream.read(seq_num=0).json()["records"]] == ["acknowledged"]

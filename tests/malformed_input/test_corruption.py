@@ -63,6 +63,10 @@ def test_accept_data_loss_serves_the_log_up_to_the_corruption(original):
     CorruptedCopy(original, "accept").accept_loss()
 
 
+def test_a_start_that_accepts_a_loss_and_then_fails_must_be_repeated(original):
+    CorruptedCopy(original, "repeat").accept_loss_in_a_failing_start()
+
+
 def test_a_torn_last_extent_is_truncated(original):
     CorruptedCopy(original, "torn").tear_last_sector()
 
@@ -192,6 +196,26 @@ class CorruptedCopy:
             if [read(server, self.original.basin_name, name) for name in ("one", "two")] != surviving:
                 raise Failure("the records changed after another restart")
         return output
+
+    def accept_loss_in_a_failing_start(self):
+        """The failing start gives a truncated segment its size again, so the log no longer shows the loss."""
+        path, end = last_written(log_segments(self.data))
+        os.truncate(path, end - SECTOR_BYTES)
+        # A start fails on this after it has repaired the segments.
+        obstacle = path.parent / "end"
+        obstacle.unlink(missing_ok=True)
+        obstacle.mkdir()
+        accepting = Millrace(self.data, self.original.driver, [*ARGUMENTS, "--accept-data-loss"])
+        accepting.spawn()
+        expect_startup_error(accepting, "restored the header and the size")
+        obstacle.rmdir()
+        self.server.spawn()
+        expect_startup_error(self.server, "a start with --accept-data-loss has truncated the log")
+        with accepting:
+            read(accepting, self.original.basin_name, "one")
+        with self.server as server:
+            tail = raw_http.Basin(server.target, self.original.basin_name).stream("one").send("GET", "/records/tail")
+        assert tail.json()["tail"]["seq_num"] > 2_000_000_000
 
     def tear_last_sector(self):
         path, end = last_written(log_segments(self.data))

@@ -226,6 +226,9 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
             return 0;
         }
         self.profiler.step(&mut self.machine, now, Event::BurstEnd, &mut self.effects);
+        if !self.machine.has_unrecorded_loss() {
+            self.housekeeper.remove_loss_marker();
+        }
         self.execute_effects();
         if self.context.shared.peers.is_some() {
             let before = std::mem::replace(&mut self.snapshot, self.machine.snapshot_progress());

@@ -78,12 +78,15 @@ pub(super) struct Housekeeper {
     tables: IndexBuilder,
     /// The state that a queued job will save.
     scrub_state: Arc<Mutex<Option<Vec<u8>>>>,
+    /// The log, while it has the marker of an accepted loss.
+    marked_log: Option<LogDir>,
 }
 
 impl Housekeeper {
     /// Starts the thread, which sends its results to `inbox`.
     pub(super) fn start(log: LogDir, segment_bytes: u64, direct: bool, inbox: Arc<Inbox>) -> io::Result<Self> {
         log.forget_end()?;
+        let marked_log = log.has_loss_marker().then(|| log.clone());
         let tables = IndexBuilder::start(log.clone(), direct, Arc::clone(&inbox))?;
         let (jobs, job_queue) = bounded(JOBS_MAX);
         let written_end = Arc::new(AtomicU64::new(0));
@@ -106,12 +109,31 @@ impl Housekeeper {
             run_jobs(state);
         })?;
         let scrub_state = Arc::default();
-        Ok(Self { jobs: Some(jobs), written_end, records_end, inbox, thread: Some(thread), tables, scrub_state })
+        Ok(Self {
+            jobs: Some(jobs),
+            written_end,
+            records_end,
+            inbox,
+            thread: Some(thread),
+            tables,
+            scrub_state,
+            marked_log,
+        })
     }
 
     /// Makes the thread record the end of the written log when it stops. See [`crate::log::recovery::segment_damage`].
     pub(super) fn record_end_at_stop(&self) {
         self.records_end.store(true, Ordering::Relaxed);
+    }
+
+    /// Removes the marker of an accepted loss, if there is one. This blocks the caller, because a marker that outlived
+    /// the first replies would prevent the next start.
+    pub(super) fn remove_loss_marker(&mut self) {
+        if let Some(log) = self.marked_log.take()
+            && let Err(error) = log.remove_loss_marker()
+        {
+            tracing::warn!(log = %log.path().display(), %error, "failed to remove the marker of an accepted loss");
+        }
     }
 
     /// Reports the end of the written log, from which the housekeeper infers how soon the next segment is needed.

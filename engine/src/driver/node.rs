@@ -626,7 +626,13 @@ fn recover_log<M: StateMachine>(
         return Err(unreadable);
     }
     let (mut machine, report) = recovered?;
-    machine.restore_scrub_state(&fs::read(setup.log.scrub_state()).unwrap_or_default());
+    if fs::read(setup.log.scrub_state()).is_ok_and(|saved| !machine.restore_scrub_state(&saved)) {
+        let path = setup.log.scrub_state();
+        tracing::warn!(shard = shard.0, file = %path.display(), "ignored the corrupt state of the scrubber");
+    }
+    if setup.config.accept_data_loss && report.discarded_corruption.is_some() {
+        setup.log.create_loss_marker().map_err(StartError::io("record the accepted loss in", setup.log.path()))?;
+    }
     make_durable(&setup.log, &report.replayed)?;
     for (segment, header) in &report.damaged_segments {
         let path = setup.log.segment(*segment);

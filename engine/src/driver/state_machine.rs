@@ -39,7 +39,13 @@ pub(super) trait StateMachine: Debug {
         Vec::new()
     }
     /// See [`Shard::restore_scrub_state`].
-    fn restore_scrub_state(&mut self, _saved: &[u8]) {}
+    fn restore_scrub_state(&mut self, _saved: &[u8]) -> bool {
+        true
+    }
+    /// See [`Shard::has_unrecorded_loss`].
+    fn has_unrecorded_loss(&self) -> bool {
+        false
+    }
     /// See [`Shard::snapshot_progress`].
     fn snapshot_progress(&self) -> SnapshotProgress {
         SnapshotProgress::default()
@@ -87,8 +93,12 @@ impl StateMachine for Shard {
         Self::scrub_state(self)
     }
 
-    fn restore_scrub_state(&mut self, saved: &[u8]) {
-        Self::restore_scrub_state(self, saved);
+    fn restore_scrub_state(&mut self, saved: &[u8]) -> bool {
+        Self::restore_scrub_state(self, saved)
+    }
+
+    fn has_unrecorded_loss(&self) -> bool {
+        Self::has_unrecorded_loss(self)
     }
 
     fn snapshot_progress(&self) -> SnapshotProgress {

@@ -44,7 +44,7 @@ use model::{BasinId, GroupId, ShardId};
 use replication::HardState;
 use replication::membership::{MemberId, MemberState};
 
-pub use self::piece::{Piece, PieceChecksum, PieceKind, PieceWriter, next_piece, open};
+pub use self::piece::{Piece, PieceChecksum, PieceKind, PieceWriter, has_later_version, next_piece, open};
 use crate::format::codec::{Malformed, Reader, Writer};
 use crate::format::lineage::Lineage;
 use crate::format::lsn::{LogEnd, Lsn, SegmentNo};

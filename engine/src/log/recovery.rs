@@ -50,6 +50,10 @@ pub trait LogImage {
     fn end_at_stop(&self) -> Option<Lsn> {
         None
     }
+    /// Returns true if an earlier start has accepted a loss, and has ended before its rewinds were durable.
+    fn has_loss_marker(&self) -> bool {
+        false
+    }
     /// Returns the bytes that follow the data blocks of a listed table. The result is incomplete if the file is
     /// missing, too short or unreadable.
     fn table_tail(&self, _info: &TableInfo) -> &[u8] {

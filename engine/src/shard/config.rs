@@ -205,7 +205,7 @@ pub enum Remedy {
     /// It durably moves to a new epoch, which silences its replicas until their groups have replaced them.
     NewEpoch,
     /// It replaces the shard's log with an empty one, and keeps the old log until every group has its replicas again.
-    SetLogAside,
+    QuarantineLog,
 }
 
 impl RecoveryError {
@@ -216,7 +216,7 @@ impl RecoveryError {
         if !is_in_new_epoch && (self.is_skippable || self.is_log_unusable) {
             Some(Remedy::NewEpoch)
         } else if self.is_log_unusable {
-            Some(Remedy::SetLogAside)
+            Some(Remedy::QuarantineLog)
         } else {
             None
         }

@@ -18,6 +18,8 @@ pub(super) struct LineageSchedule {
     pub(super) has_released: bool,
     /// The value of the last `TierJob::SetDiverged`.
     pub(super) is_diverged: bool,
+    /// The groups that rewind after an accepted loss, and have not applied that entry yet.
+    pub(super) unrecorded_losses: BTreeSet<GroupSlot>,
 }
 
 impl LineageSchedule {
@@ -28,6 +30,7 @@ impl LineageSchedule {
             holds: BTreeMap::new(),
             has_released: false,
             is_diverged: false,
+            unrecorded_losses: BTreeSet::new(),
         }
     }
 

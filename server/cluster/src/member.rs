@@ -7,7 +7,7 @@
 //! | `agent` | The task that drives the node's agent |
 //! | `agent_drives` | The agent's view of the drives |
 //! | `controller_watch` | Publishing the controller's volatile state |
-//! | `corrupt_logs` | The deletion of logs that were set aside |
+//! | `corrupt_logs` | The deletion of logs that were quarantined |
 //! | `recover` | The recovery of group 0 from a lost quorum |
 
 mod agent;

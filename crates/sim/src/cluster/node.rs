@@ -374,7 +374,7 @@ impl Cluster {
             match error.and_then(|error| error.remedy(is_in_new_epoch)) {
                 Some(Remedy::NewEpoch) => self.move_to_next_epoch(node),
                 // Only nodes with one shard get such damage.
-                Some(Remedy::SetLogAside) => self.set_log_aside(node),
+                Some(Remedy::QuarantineLog) => self.quarantine_log(node),
                 None => break,
             }
             recovered = self.read_logs(node, ledger.as_ref());
@@ -398,8 +398,8 @@ impl Cluster {
         Ok((shards, ledger))
     }
 
-    fn set_log_aside(&mut self, node: usize) {
-        self.note(node, format_args!("sets its log aside"));
+    fn quarantine_log(&mut self, node: usize) {
+        self.note(node, format_args!("quarantines its log"));
         let files = std::mem::replace(&mut self.nodes[node].directory.shards[0], ShardFiles::empty());
         self.oracle.lost_logs.extend([(self.nodes[node].id(), files.durable_log)]);
     }

@@ -1,4 +1,4 @@
-//! Logs that a cluster node has set aside, because a file that they need is corrupt or missing
+//! Logs that a cluster node has quarantined, because a file that they need is corrupt or missing
 //! (docs/contributors/design/recovery.md#corruption).
 //!
 //! The shard starts with an empty log, and its groups replace its replicas. Until they have, the old log may hold the
@@ -20,22 +20,22 @@ use crate::driver::io::segment_files::{LogDir, create_private_dir};
 /// # Errors
 ///
 /// If the shard already has such a log, or the file system fails.
-pub fn set_log_aside(dir: &Path, shard: ShardId) -> io::Result<PathBuf> {
+pub fn quarantine_log(dir: &Path, shard: ShardId) -> io::Result<PathBuf> {
     let log = LogDir::new(dir, shard);
-    let aside = log.path().with_extension(EXTENSION);
-    create_private_dir(&aside)?;
-    if fs::read_dir(&aside)?.next().is_some() {
-        let message = format!("{} holds an earlier log. Move it away", aside.display());
+    let quarantined = log.path().with_extension(EXTENSION);
+    create_private_dir(&quarantined)?;
+    if fs::read_dir(&quarantined)?.next().is_some() {
+        let message = format!("{} holds an earlier log. Move it away", quarantined.display());
         return Err(io::Error::new(io::ErrorKind::AlreadyExists, message));
     }
     log.remove_marker()?;
     // After a crash, a missing directory would prevent the start.
-    renameat_with(CWD, log.path(), CWD, &aside, RenameFlags::EXCHANGE)?;
+    renameat_with(CWD, log.path(), CWD, &quarantined, RenameFlags::EXCHANGE)?;
     sync_dir(&dir.join("log"))?;
-    Ok(aside)
+    Ok(quarantined)
 }
 
-/// Returns the paths of the logs that have been set aside in the data directory `dir`.
+/// Returns the paths of the logs that have been quarantined in the data directory `dir`.
 #[must_use]
 pub fn corrupt_logs(dir: &Path) -> Vec<PathBuf> {
     let paths = fs::read_dir(dir.join("log")).into_iter().flatten().flatten().map(|entry| entry.path());

@@ -55,6 +55,7 @@ pub(crate) struct DiskImage {
     list: Option<ImageFile>,
     tables: BTreeMap<TableId, ImageFile>,
     end_at_stop: Option<Lsn>,
+    has_loss_marker: bool,
     /// The first read error in a segment or in the table list.
     read_error: RefCell<Option<StartError>>,
     /// The first read error in a checkpoint copy. It is not fatal if the other copy is usable.
@@ -85,7 +86,16 @@ impl DiskImage {
         let list = if list.exists() { Some(ImageFile::open(list)?) } else { None };
         let read_error = RefCell::new(None);
         let checkpoint_read_error = RefCell::new(None);
-        Ok(Self { segments, checkpoints, list, tables, end_at_stop: log.read_end(), read_error, checkpoint_read_error })
+        Ok(Self {
+            segments,
+            checkpoints,
+            list,
+            tables,
+            end_at_stop: log.read_end(),
+            has_loss_marker: log.has_loss_marker(),
+            read_error,
+            checkpoint_read_error,
+        })
     }
 
     /// Returns the first read error. If there is one, the result of recovery must be discarded. An error in a
@@ -165,6 +175,10 @@ impl LogImage for DiskImage {
             self.read_error.borrow_mut().get_or_insert(error);
         }
         bytes
+    }
+
+    fn has_loss_marker(&self) -> bool {
+        self.has_loss_marker
     }
 
     fn end_at_stop(&self) -> Option<Lsn> {

@@ -179,6 +179,23 @@ impl LogDir {
         self.sync()
     }
 
+    /// See [`crate::log::recovery::LogImage::has_loss_marker`].
+    pub(crate) fn has_loss_marker(&self) -> bool {
+        self.path.join(LOSS_MARKER).exists()
+    }
+
+    /// Durably records that this start discards the end of the log.
+    pub(crate) fn create_loss_marker(&self) -> io::Result<()> {
+        create_private_file(&self.path.join(LOSS_MARKER))?.sync_all()?;
+        self.sync()
+    }
+
+    /// Durably removes that marker. The log must have the rewinds of all its groups.
+    pub(crate) fn remove_loss_marker(&self) -> io::Result<()> {
+        remove_if_exists(&self.path.join(LOSS_MARKER))?;
+        self.sync()
+    }
+
     /// Atomically and durably replaces the table list.
     pub(crate) fn replace_table_list(&self, list: &[u8]) -> io::Result<()> {
         fs::rename(self.write_table_list(list)?, self.tables())?;
@@ -449,6 +466,8 @@ pub(crate) fn open_to_read(log: &LogDir, direct: bool, from: ReadSource) -> io::
 pub(crate) const SUPERBLOCK: &str = "millrace.toml";
 /// Name of the file in which a stopped shard has recorded the end of its log.
 const END_RECORD: &str = "end";
+/// Name of the file that stands for an accepted loss until the log has its rewinds.
+const LOSS_MARKER: &str = "loss-accepted";
 /// Extension of the marker files that record that a log has had a segment.
 pub(crate) const MARKER_EXTENSION: &str = "begun";
 const DIR_MODE: u32 = 0o700;

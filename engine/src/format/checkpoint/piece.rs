@@ -175,6 +175,14 @@ pub fn open(file: &[u8]) -> Option<Reader<'_>> {
     file.strip_prefix(MAGIC).map(Reader::new)
 }
 
+/// Returns true if a file has the magic number of a checkpoint, but with a higher version.
+#[must_use]
+pub fn has_later_version(file: &[u8]) -> bool {
+    let (name, own_version) = MAGIC.split_at(MAGIC.len() - 2);
+    let version = file.strip_prefix(name).and_then(|rest| rest.get(..own_version.len()));
+    version.is_some_and(|version| version.iter().all(u8::is_ascii_digit) && version > own_version)
+}
+
 /// Reads the next piece, and returns its kind and its verified payload.
 ///
 /// # Errors

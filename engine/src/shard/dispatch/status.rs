@@ -153,16 +153,25 @@ impl Shard {
         [&bytes[..], &crc32c::crc32c(&bytes).to_le_bytes()].concat()
     }
 
-    /// Continues with the result of [`Self::scrub_state`], before [`Self::start`]. Ignores corrupt bytes, because a new
-    /// pass finds the ranges again.
-    pub fn restore_scrub_state(&mut self, saved: &[u8]) {
+    /// Continues with the result of [`Self::scrub_state`], before [`Self::start`]. Returns false if the bytes are
+    /// corrupt. They are then ignored, because a new pass finds the ranges again.
+    pub fn restore_scrub_state(&mut self, saved: &[u8]) -> bool {
         let verified = saved.split_last_chunk().filter(|(bytes, crc)| crc32c::crc32c(bytes).to_le_bytes() == **crc);
-        let Some(bytes) = verified.and_then(|(bytes, _)| bytes.strip_prefix(SCRUB_STATE_MAGIC)) else { return };
+        let Some(bytes) = verified.and_then(|(bytes, _)| bytes.strip_prefix(SCRUB_STATE_MAGIC)) else {
+            return verified.is_some();
+        };
         let mut r = Reader::new(bytes);
         if let (Ok(scrubber), Ok(repairs)) = (Scrubber::decode(&mut r), Repairs::decode(&mut r)) {
             self.dispatcher.scrubber = scrubber;
             self.dispatcher.repairs = repairs;
         }
+        true
+    }
+
+    /// Returns true from a start that accepts data loss until the rewinds of all groups are durable.
+    #[must_use]
+    pub fn has_unrecorded_loss(&self) -> bool {
+        !self.dispatcher.lineage.unrecorded_losses.is_empty()
     }
 
     /// Describes the shard's background work for the simulator's diagnostics.

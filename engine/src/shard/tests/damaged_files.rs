@@ -1,8 +1,9 @@
 //! Tests of a start with segments that are truncated, missing or have a corrupt header, and without a checkpoint.
 
+use crate::event::Effects;
 use crate::log::{BLOCK_BYTES, SegmentNo};
 use crate::shard::test_harness::*;
-use crate::shard::{Dispatcher, Remedy};
+use crate::shard::{Dispatcher, Remedy, Shard, ShardConfig};
 
 const FIRST: SegmentNo = SegmentNo(1);
 const SECOND: SegmentNo = SegmentNo(2);
@@ -89,11 +90,37 @@ fn accepting_the_loss_of_a_truncated_end_lasts() {
 }
 
 #[test]
-fn a_log_without_an_intact_checkpoint_is_set_aside_in_a_new_epoch() {
+fn an_accepted_loss_is_unrecorded_until_its_rewinds_are_durable() {
+    let rig = rig();
+    let config = ShardConfig { accept_data_loss: true, ..config() };
+    let mut shard = Shard::recover(config, &rig.disk).expect("the log is intact").0;
+    shard.start(rig.now, &mut Effects::default());
+    assert!(shard.has_unrecorded_loss());
+    assert!(!Rig::recover_accepting_loss(rig.disk, 0).0.shard.has_unrecorded_loss());
+}
+
+#[test]
+fn files_of_a_later_version_only_prevent_the_start() {
+    let later = || Some(b"MRCKPT02".to_vec());
+    let mut list = table::Manifest::default().encode();
+    list[12] += 1;
+    let crc = crc32c::crc32c(&list[12..]);
+    list[8..12].copy_from_slice(&crc.to_le_bytes());
+    for disk in [
+        MemoryDisk { checkpoint: later(), ..MemoryDisk::default() },
+        MemoryDisk { checkpoint: Some(b"MRCK".to_vec()), second_checkpoint: later(), ..MemoryDisk::default() },
+        MemoryDisk { list: Some(list), ..MemoryDisk::default() },
+    ] {
+        assert_eq!(Rig::recover(disk).err().expect("recovery should fail").remedy(false), None);
+    }
+}
+
+#[test]
+fn a_log_without_an_intact_checkpoint_is_quarantined_in_a_new_epoch() {
     let mut rig = rig();
     let mut effects = rig.with_step(Dispatcher::begin_checkpoint);
     rig.execute(&mut effects);
     rig.disk.checkpoint.as_mut().expect("the checkpoint is complete").pop();
     let error = Rig::recover(rig.disk).err().expect("recovery should fail");
-    assert_eq!([error.remedy(false), error.remedy(true)], [Some(Remedy::NewEpoch), Some(Remedy::SetLogAside)]);
+    assert_eq!([error.remedy(false), error.remedy(true)], [Some(Remedy::NewEpoch), Some(Remedy::QuarantineLog)]);
 }

@@ -140,7 +140,8 @@ fn a_pass_and_its_findings_continue_after_a_restart() {
     assert!(before.scrub.started_ms > 0 && before.unrepaired_ranges_count == 1, "{:?}", before.scrub);
     let saved = rig.shard.scrub_state();
     let mut rig = Rig::recover_at(rig.shard.cx.config.clone(), rig.disk, rig.now).expect("the replay is intact").0;
-    rig.shard.restore_scrub_state(&saved);
+    assert!(!rig.shard.restore_scrub_state(&saved[1..]));
+    assert!(rig.shard.restore_scrub_state(&saved));
     rig.step(Event::Timer);
     rig.advance_time(10_000);
     let after = rig.shard.stats();

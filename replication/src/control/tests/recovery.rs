@@ -103,7 +103,7 @@ fn a_group_whose_majority_has_lost_state_recovers_without_losing_a_node() {
 }
 
 #[test]
-fn the_replicas_of_logs_that_were_set_aside_are_no_survivors() {
+fn the_replicas_of_logs_that_were_quarantined_are_no_survivors() {
     let mut world = World::grown(&[""; 7], 7);
     let spares_group_0 = |group: &usize| !world.voters(*group).iter().all(|node| world.voters(0).contains(node));
     let group = (1..=7).find(spares_group_0).unwrap();

@@ -1,4 +1,4 @@
-//! The deletion of logs that this node has set aside at its start, once nothing can depend on them.
+//! The deletion of logs that this node has quarantined at its start, once nothing can depend on them.
 
 use std::time::Duration;
 

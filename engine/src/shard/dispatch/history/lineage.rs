@@ -43,6 +43,7 @@ impl Dispatcher {
     pub(crate) fn rewind_after_loss(&mut self, step: &mut Step<'_>, slot: GroupSlot) {
         let order = Abandonment { term: 0, skipped_count: step.cx.config.skipped_after_loss };
         queue_abandonment(step, slot, order);
+        self.lineage.unrecorded_losses.insert(slot);
         self.lineage.hold(slot, step.now.mono_us);
     }
 
@@ -121,6 +122,7 @@ impl Dispatcher {
             step.groups[slot].leader_state().lineage.check = TierCheck::Passed;
             self.tier.on_access_granted(step.now);
         }
+        self.lineage.unrecorded_losses.remove(&slot);
         let group = &step.groups[slot];
         let lineage = &group.applied.lineage;
         let work = &group.leader_state.as_ref()?.lineage;
