@@ -70,8 +70,8 @@ fn is_named(flag: &OsString, name: &str) -> bool {
 }
 
 const DRIVES: &str = "--drives";
-/// The label of a drive, and the superblock of a data directory.
-const NODE_FILES: [&str; 2] = ["millrace-drive.toml", "millrace.toml"];
+/// The label of a drive, and the superblock of a data directory, each with its second copy.
+const NODE_FILES: [&str; 4] = ["millrace-drive.toml", "millrace-drive.toml.2", "millrace.toml", "millrace.toml.2"];
 
 #[cfg(test)]
 mod tests {

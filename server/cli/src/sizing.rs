@@ -335,6 +335,7 @@ const STREAM_BYTES: u64 = 512;
 #[cfg(test)]
 mod tests {
     use clap::{Args, Command, FromArgMatches};
+    use engine::driver::{NodeConfig, init_directory};
     use node::settings::ServeArgs;
 
     use super::*;
@@ -455,8 +456,13 @@ mod tests {
     #[test]
     fn printed_config_shows_effective_values() {
         let dir = tempfile::tempdir().expect("a temporary directory");
-        std::fs::write(dir.path().join("millrace.toml"), "format = 1\nshards_count = 7\n")
-            .expect("the file is written");
+        let config = NodeConfig { shards_default: 7, ..NodeConfig::new(dir.path().to_owned()) };
+        init_directory(&config).expect("the directory is created");
+        // A bad bit in the first copy of the superblock changes nothing.
+        let [first, second] = ["millrace.toml", "millrace.toml.2"].map(|name| dir.path().join(name));
+        let text = std::fs::read_to_string(&first).expect("the superblock exists");
+        std::fs::write(first, text.replace("shards_count = 7", "shards_count = 3")).expect("the file is written");
+        std::fs::write(second, text).expect("the file is written");
         let data = dir.path().display().to_string();
         let loaded = apply(parse(&["--data", &data, "--auth", "required"])).expect("valid");
         let line =

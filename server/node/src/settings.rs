@@ -733,8 +733,7 @@ fn effective_value(settings: &Settings, shards_count: u16, name: &str) -> Option
 
 /// Returns the shard count of a data directory on which a server has started.
 pub fn recorded_shards_count(data: &Path) -> Option<u16> {
-    let text = std::fs::read_to_string(data.join("millrace.toml")).ok()?;
-    text.lines().find_map(|line| line.strip_prefix("shards_count = "))?.parse().ok().filter(|count| *count > 0)
+    recorded_groups(data).map(|groups| groups.shards_count)
 }
 
 fn collect_warnings(settings: &Settings, file: Option<&SettingsFile>) -> Vec<String> {

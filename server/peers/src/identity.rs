@@ -14,11 +14,13 @@ use engine::driver::{MirroredFile, keeps_second_copies};
 use ring::digest::{SHA256, digest};
 use ring::hmac;
 use ring::rand::{SecureRandom as _, SystemRandom};
-use ring::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair};
 use serde::{Deserialize, Serialize};
 use subtle::ConstantTimeEq as _;
+use tokio_rustls::rustls::SignatureScheme;
+use tokio_rustls::rustls::crypto::ring::sign::any_ecdsa_type;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tokio_rustls::rustls::sign::Signer;
 
 /// A node's self-signed certificate and its private key.
 #[derive(Debug)]
@@ -112,10 +114,8 @@ impl Identity {
     ///
     /// A message for the operator, if it is another identity or is corrupt.
     pub fn verify_and_mirror(&self, data: &Path, pinned: Fingerprint) -> anyhow::Result<()> {
-        let pair =
-            EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, self.key.secret_der(), &SystemRandom::new());
         let path = data.join(FILE.name);
-        if self.fingerprint() != pinned || pair.is_err() {
+        if self.fingerprint() != pinned || self.signer().is_none() {
             bail!(
                 "{} is corrupt or was lost: it is not the key that the cluster knows for this node. Put the original \
                  back, or start this node with an empty data directory, so that it joins as a new node",
@@ -140,6 +140,11 @@ impl Identity {
     /// If the key file cannot be deleted.
     pub fn delete(data: &Path) -> io::Result<()> {
         FILE.remove(data)
+    }
+
+    /// Returns a signer with the node's key, unless that is not a valid P-256 key.
+    pub(crate) fn signer(&self) -> Option<Box<dyn Signer>> {
+        any_ecdsa_type(&self.key).ok()?.choose_scheme(&[SignatureScheme::ECDSA_NISTP256_SHA256])
     }
 
     /// Returns the fingerprint of the node's certificate.

@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
+use crate::driver::datadir::superblock::SUPERBLOCK_FILE;
 use crate::driver::io::segment_files::{FILE_MODE, LogDir, SUPERBLOCK, is_out_of_space};
 use crate::driver::start_error::StartError;
 
@@ -135,7 +136,9 @@ pub enum DirectoryUser {
 ///
 /// If `dir` is not a data directory, or its locks cannot be checked.
 pub fn directory_user(dir: &Path) -> io::Result<DirectoryUser> {
-    fs::metadata(dir.join(SUPERBLOCK))?;
+    if !SUPERBLOCK_FILE.exists(dir) {
+        fs::metadata(dir.join(SUPERBLOCK))?;
+    }
     let pid = read_pid(&dir.join(LOCK));
     for path in [dir.join(LOCK), dir.to_owned()] {
         let file = match File::open(path) {

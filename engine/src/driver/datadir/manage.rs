@@ -84,6 +84,8 @@ pub type OnMove<'a> = &'a mut dyn FnMut(ShardId, &Path);
 pub struct RecordedGroups {
     /// The number of data groups.
     pub count: u32,
+    /// The number of shards that hold the groups.
+    pub shards_count: u16,
     /// True if the data directory holds only group 0, and the drives hold the others.
     pub is_data_metadata_only: bool,
 }
@@ -93,7 +95,12 @@ pub struct RecordedGroups {
 pub fn recorded_groups(data: &Path) -> Option<RecordedGroups> {
     let Contents { superblock, layout, .. } = Contents::read(data).ok()??;
     let count = superblock.placement.groups_count;
-    (!layout.shards.is_empty()).then(|| RecordedGroups { count, is_data_metadata_only: layout.is_data_metadata_only() })
+    let shards_count = superblock.placement.shards_count;
+    (!layout.shards.is_empty()).then(|| RecordedGroups {
+        count,
+        shards_count,
+        is_data_metadata_only: layout.is_data_metadata_only(),
+    })
 }
 
 /// Returns the capacities of the drives that were added to the node in `data` and need new shards, in bytes. A drive

@@ -16,8 +16,7 @@ use model::UnsupportedLevel;
 use crate::driver::datadir::label::Label;
 use crate::driver::datadir::layout::{DriveEntry, DriveId, Layout, Target};
 use crate::driver::datadir::logs::has_log;
-use crate::driver::datadir::superblock::Contents;
-use crate::driver::io::segment_files::SUPERBLOCK;
+use crate::driver::datadir::superblock::{Contents, SUPERBLOCK_FILE};
 use crate::driver::start_error::StartError;
 
 /// The result of examining a listed path, or a recorded drive for which no path is listed.
@@ -209,7 +208,7 @@ impl Sighting {
 fn read(path: &Path) -> io::Result<Reading> {
     let metadata = fs::metadata(path)?;
     let label = Label::read(path)?;
-    let has_data = has_log(path)? || path.join(SUPERBLOCK).exists();
+    let has_data = has_log(path)? || SUPERBLOCK_FILE.exists(path);
     Ok(Reading {
         device: metadata.dev(),
         inode: metadata.ino(),
