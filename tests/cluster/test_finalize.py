@@ -90,6 +90,24 @@ def test_a_token_from_before_the_finalization_has_no_known_issuer(tmp_path, driv
 
 
 @pytest.mark.smoke
+def test_a_basin_that_has_the_name_of_the_lost_and_found_basin_stays_usable(tmp_path, driver):
+    name = "millrace-lost-found"
+    with install(Millrace(tmp_path / "data", driver, ARGUMENTS), EARLIER) as server:
+        raw_http.Account(server.target).create_basin({"create_stream_on_append": True}, name).stream("s").append("own")
+        assert server.terminate() == 0
+        succeeded(finalize(install(server, THIS).start(), "--yes"))
+        account = raw_http.Account(server.target)
+        scope = {"basins": {"prefix": name}, "streams": {"prefix": ""}, "ops": ["read", "list-streams"]}
+        issued = account.send("POST", "/access-tokens", {"id": "scoped", "scope": scope})
+        scoped = {"authorization": "Bearer " + issued.json()["access_token"]}
+        read = raw_http.Basin(server.target, name).stream("s").read(scoped, seq_num=0)
+        assert [record["body"] for record in read.json()["records"]] == ["own"]
+        assert account.send("PUT", f"/basins/{name}", {}).status == 200
+        lost_found = raw_http.Basin(server.target, f"{name}-2")
+        assert lost_found.send("GET", "/streams").json()["streams"] == []
+        assert lost_found.send("GET", "/streams", headers=scoped).status == 403
+
+
 def test_a_single_server_keeps_its_level_until_it_is_finalized(tmp_path, driver):
     tier = f"file:{tmp_path}/tier"
     with install(Millrace(tmp_path / "data", driver, [*ARGUMENTS, "--tier", tier]), EARLIER) as server:

@@ -331,7 +331,7 @@ async fn serve_v1(
     }
     match route {
         Route::Records(_) => {
-            let stream = resolve_stream(worker, parts, route, names);
+            let stream = resolve_stream(worker, parts, route, names, access);
             serve_records(worker, connection, parts, body, stream, access).await
         }
         Route::LegacyAppend(..) => {
@@ -342,7 +342,7 @@ async fn serve_v1(
                 discard_body(body);
                 return Err(error);
             }
-            let locate = || resolve_stream(worker, parts, route, names);
+            let locate = || resolve_stream(worker, parts, route, names, access);
             append::legacy_append(worker, connection, parts, body, missing, locate, access)
                 .await
                 .map(|response| (None, response))
@@ -359,7 +359,7 @@ async fn serve_v1(
         }
         Route::Tail(_) => {
             discard_body(body);
-            let (basin, stream) = resolve_stream(worker, parts, route, names)?;
+            let (basin, stream) = resolve_stream(worker, parts, route, names, access)?;
             check_may_create(connection, &basin).await?;
             read::check_tail(Caller { services: &worker.services, access }, &basin, stream)
                 .await
@@ -469,12 +469,13 @@ fn resolve_stream(
     parts: &Parts,
     route: Route<'_>,
     names: Result<ResourceNames, ApiError>,
+    access: &Access,
 ) -> Result<(Arc<BasinInfo>, StreamName), ApiError> {
     let ResourceNames { basin, stream } = names?;
     let basin = basin.expect("the route has a basin");
     let stream = stream.expect("the route has a stream");
     let operations = operation::required_operations(&route, &parts.method);
-    let basin = worker.services.router.basin_for(operations, &basin)?;
+    let basin = worker.services.router.basin_for(access, operations, &basin)?;
     worker.services.meters.record_basin(basin.id, &basin.name, Meter::operation(operations[0]), 1);
     Ok((basin, stream))
 }
@@ -617,7 +618,8 @@ async fn serve_control_plane(
     let metered = operation::metered_operation(&route, &parts.method);
     let resolve_basin = || {
         let operations = operation::required_operations(&route, &parts.method);
-        let basin = worker.services.router.basin_for(operations, basin.as_ref().expect("the route has a basin"))?;
+        let basin =
+            worker.services.router.basin_for(access, operations, basin.as_ref().expect("the route has a basin"))?;
         if !metered.is_extension() {
             worker.services.meters.record_basin(basin.id, &basin.name, Meter::operation(metered), 1);
         }

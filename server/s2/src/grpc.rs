@@ -301,7 +301,7 @@ impl GrpcCall<'_> {
     ) -> Result<(Access, Arc<BasinInfo>), ApiError> {
         let name = basin_name(basin)?;
         let access = self.access.require_on_names(operations, Some(&name), stream)?;
-        let basin = self.worker.services.router.basin_for(operations, &name)?;
+        let basin = self.worker.services.router.basin_for(&access, operations, &name)?;
         if !operations[0].is_extension() {
             self.worker.services.meters.record_basin(basin.id, &basin.name, Meter::operation(operations[0]), 1);
         }

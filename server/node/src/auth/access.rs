@@ -360,8 +360,8 @@ impl Access {
     }
 
     /// Like [`Self::require_any`], for the basin and stream that a request names. A read of the audit log needs
-    /// `read-audit-log` instead of `operations`. The lost-and-found basin has streams of any basin, so it needs the
-    /// operation on all streams. Use this before `Router::basin_for`.
+    /// `read-audit-log` instead of `operations`. Use this before `Router::basin_for`, which admits a client to the
+    /// lost-and-found basin only with the operation on all streams. The handle then depends on that permission.
     ///
     /// # Errors
     /// See [`Self::permit_any`].
@@ -371,9 +371,10 @@ impl Access {
         basin: Option<&BasinName>,
         stream: Option<&StreamName>,
     ) -> Result<Self, ApiError> {
+        let may_be_lost_found = basin.is_some_and(|basin| basin.as_str().starts_with(model::lost_found::BASIN));
         if basin.is_some_and(|basin| audit::is_read(operations, basin)) {
             self.require_any(&[Operation::ReadAuditLog], AccessTarget::default())
-        } else if basin.is_some_and(|basin| model::lost_found::is_addressed(operations, basin)) {
+        } else if may_be_lost_found && operations.iter().any(|it| self.permits(*it, AccessTarget::ALL_STREAMS)) {
             self.require_any(operations, AccessTarget::ALL_STREAMS)
         } else {
             self.require_any(operations, AccessTarget::of(basin, stream))

@@ -50,7 +50,7 @@ impl Caller<'_> {
         token: Option<&[u8]>,
     ) -> Result<(BasinInfo, Provision), ApiError> {
         self.access.authorize(Operation::CreateBasin, AccessTarget::basin(&spec.basin))?;
-        check_not_reserved(&spec.basin)?;
+        self.services.check_basin_name(&spec.basin)?;
         self.check_location(spec.location.as_deref())?;
         self.services.check_basin_class(&spec.basin, spec.config.storage_class()).await?;
         self.services.check_key_option(&mut spec.config.allow_multiple_keys).await?;
@@ -122,6 +122,14 @@ impl Services {
         Ok(())
     }
 
+    /// Rejects a reserved name. That of the lost-and-found basin is free before its feature level, and a basin that
+    /// has it stays usable.
+    fn check_basin_name(&self, basin: &BasinName) -> Result<(), Failure> {
+        let is_usable = basin.as_str() == model::lost_found::BASIN
+            && (!self.has_lost_found() || self.router.basin(basin).is_some());
+        if is_usable { Ok(()) } else { check_not_reserved(basin) }
+    }
+
     /// Creates a basin, or replaces the configuration of an existing one as in [`BasinInfo::with_replaced_config`].
     ///
     /// # Errors
@@ -132,7 +140,7 @@ impl Services {
         basin: BasinName,
         mut config: BasinConfig,
     ) -> Result<(BasinInfo, Provision), Failure> {
-        check_not_reserved(&basin)?;
+        self.check_basin_name(&basin)?;
         self.check_basin_class(&basin, config.storage_class()).await?;
         self.check_key_option(&mut config.allow_multiple_keys).await?;
         if !self.has_feature(Feature::RetentionForEver).await? {

@@ -88,7 +88,7 @@ impl Services {
         format!(
             "streams have lost their names in a restore or a recovery, and are in the basin {}:{names}{}. Copy the \
              records that you need, and delete these streams",
-            lost_found::BASIN,
+            self.router.lost_found_name(),
             if page.has_more { " and others" } else { "" }
         )
     }

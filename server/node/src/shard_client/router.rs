@@ -7,6 +7,7 @@ use engine::driver::{BasinDirectory, ClusterDirectory, Leaders};
 use engine::event::{BasinInfo, CipherSpec, Op, StreamSpec, Target};
 use http::{HeaderMap, HeaderName};
 use model::claim::CreateToken;
+use model::grant::AccessTarget;
 use model::kafka::TopicId;
 use model::{
     BasinId, BasinName, GroupId, Holder, Operation, Rejected, Routes, ShardId, Slot, StreamConfig, StreamName,
@@ -19,6 +20,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::local_copies::{Entry, LocalCopies};
 use crate::audit;
+use crate::auth::Access;
 
 /// Looks up basins and topics, and places streams. Each worker has its own router, which its clones share.
 #[derive(Debug, Clone)]
@@ -231,7 +233,7 @@ impl Router {
         self.basin(name).ok_or_else(|| {
             if name.as_str() == audit::BASIN {
                 ApiError::new(Code::PermissionDenied, "clients can only read the records of the audit log")
-            } else if name.as_str() == lost_found::BASIN {
+            } else if self.is_lost_found(name) {
                 let message = "the streams of this basin can only be listed, read, reconfigured and deleted";
                 ApiError::new(Code::PermissionDenied, message)
             } else {
@@ -245,12 +247,41 @@ impl Router {
     /// `Access::require_on_names`.
     ///
     /// # Errors
-    /// See [`Self::basin_named`].
-    pub fn basin_for(&self, operations: &[Operation], name: &BasinName) -> Result<Arc<BasinInfo>, ApiError> {
+    /// See [`Self::basin_named`]. The lost-and-found basin has streams of any basin, so it also fails unless `access`
+    /// has one of `operations` on all streams.
+    pub fn basin_for(
+        &self,
+        access: &Access,
+        operations: &[Operation],
+        name: &BasinName,
+    ) -> Result<Arc<BasinInfo>, ApiError> {
         self.basin_named(name).or_else(|error| {
-            let lost_found = || lost_found::is_addressed(operations, name).then(|| Arc::new(lost_found::basin()));
-            audit::is_read(operations, name).then(audit::basin).or_else(lost_found).ok_or(error)
+            let basin = lost_found::basin();
+            if self.is_lost_found(name) && lost_found::is_addressed(operations, &basin.name) {
+                access.permit_any(operations, AccessTarget::ALL_STREAMS)?;
+                return Ok(Arc::new(BasinInfo { name: name.clone(), ..basin }));
+            }
+            audit::is_read(operations, name).then(audit::basin).ok_or(error)
         })
+    }
+
+    /// Returns the name of the lost-and-found basin. Before feature level 5, clients could take its usual name. It then
+    /// has the first free one with a number, such as `millrace-lost-found-2`.
+    #[must_use]
+    pub fn lost_found_name(&self) -> BasinName {
+        let mut name = lost_found::basin().name;
+        let mut number = 1;
+        while self.basin(&name).is_some() {
+            number += 1;
+            name = format!("{}-{number}", lost_found::BASIN).as_str().try_into().expect("a valid name");
+        }
+        name
+    }
+
+    /// Returns true if this is the [name of the lost-and-found basin](Self::lost_found_name).
+    #[must_use]
+    pub fn is_lost_found(&self, name: &BasinName) -> bool {
+        name.as_str().starts_with(lost_found::BASIN) && *name == self.lost_found_name()
     }
 
     /// Returns the target that addresses a stream.

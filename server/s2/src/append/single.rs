@@ -62,7 +62,7 @@ impl SingleRequest<'_> {
         let basin = basin_name(&destination.basin)?;
         refresh.run(services, &basin).await?;
         let access = self.access.require_on_names(&APPEND_OPERATIONS, Some(&basin), Some(&name))?;
-        let basin = services.router.basin_for(&APPEND_OPERATIONS, &basin)?;
+        let basin = services.router.basin_for(&access, &APPEND_OPERATIONS, &basin)?;
         services.meters.record_basin(basin.id, &basin.name, Meter::operation(Operation::Append), 1);
         let options = AppendRequestOptions::from_headers(self.headers, &access)?;
         let options = options.with_writer(WriterFields { stream_id: destination.stream_id, writer })?;
@@ -89,9 +89,9 @@ impl SingleRequest<'_> {
         let name = full_stream_name(self.access, &request.stream)?;
         let basin = basin_name(&request.basin)?;
         refresh.run(services, &basin).await?;
-        let operations = locate_operations(&request.basin, intent);
+        let operations = locate_operations(services, &basin, intent);
         let access = self.access.require_on_names(operations, Some(&basin), Some(&name))?;
-        let basin = services.router.basin_for(operations, &basin)?;
+        let basin = services.router.basin_for(&access, operations, &basin)?;
         services.meters.record_basin(basin.id, &basin.name, Meter::operation(Operation::CheckTail), 1);
         check_not_deleting(&basin)?;
         let create = self.stream_to_create(&basin, &name, intent).await?;
@@ -137,11 +137,12 @@ pub(crate) fn full_stream_name(access: &Access, name: &str) -> Result<StreamName
 }
 
 /// Returns the operations of which `Locate` needs one. A denial names the first.
-fn locate_operations(basin: &str, intent: Intent) -> &'static [Operation] {
+fn locate_operations(services: &Services, basin: &BasinName, intent: Intent) -> &'static [Operation] {
     use Operation::{Append, CheckTail, Fence, Read, Trim};
+    let is_read_only = basin.as_str() == audit::BASIN || services.router.is_lost_found(basin);
     match intent {
         // Only a read finds the basin of the audit log, and the lost-and-found basin.
-        _ if matches!(basin, audit::BASIN | model::lost_found::BASIN) && intent != Intent::Append => &[Read],
+        _ if is_read_only && intent != Intent::Append => &[Read],
         Intent::Unspecified => &[CheckTail, Read, Append, Trim, Fence],
         Intent::Append => &[Append, Trim, Fence, Read, CheckTail],
         Intent::Read => &[Read, CheckTail, Append, Trim, Fence],
