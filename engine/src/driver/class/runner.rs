@@ -10,9 +10,10 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
+use crossbeam_channel::{Receiver, bounded};
 use crossbeam_queue::SegQueue;
 use model::{FeatureLevel, Halt, ShardId};
 use rustix::fs::{FallocateFlags, fallocate};
@@ -64,6 +65,10 @@ pub(super) struct ClassRunner {
     counter_log: CounterLog,
     /// The start of the last complete pass of the scrubber in Unix milliseconds, or 0.
     scrubbed_ms: u64,
+    /// The time at which the next sweep of the journal is due.
+    sweep_at_us: u64,
+    /// The start of the last sweep that has left no unreferenced object.
+    swept_us: Arc<AtomicU64>,
     /// The last result of [`Shard::corrupt_copies_total`].
     corrupt_copies_total: u64,
     /// True once this incarnation's term is durable, so that no other incarnation can use the same term.
@@ -174,6 +179,8 @@ impl ClassRunner {
             timer_at_us: None,
             counter_log: CounterLog::default(),
             scrubbed_ms: 0,
+            sweep_at_us: 0,
+            swept_us: Arc::default(),
             corrupt_copies_total: 0,
             is_ready: false,
             outputs: Vec::new(),
@@ -183,7 +190,17 @@ impl ClassRunner {
     }
 
     pub(super) fn start(&mut self, now: Now) {
+        // Opening the journal has started a sweep.
+        self.sweep_at_us = now.mono_us + SWEEP_INTERVAL_US;
+        self.swept_us.store(now.mono_us, Ordering::Relaxed);
         self.shard.start(now, &mut self.effects);
+    }
+
+    /// Closes the journal. The result disconnects once the latest commits have their second copies.
+    pub(super) fn close(self) -> Receiver<()> {
+        let (done, closed) = bounded(0);
+        self.journal.commit(vec![FileChange::Close], Box::new(move |_| drop(done)));
+        closed
     }
 
     /// Returns whether the shard can accept requests.
@@ -220,6 +237,17 @@ impl ClassRunner {
         if std::mem::replace(&mut self.scrubbed_ms, stats.scrub.verified_ms) != stats.scrub.verified_ms {
             self.journal.commit(vec![FileChange::Scrub], Box::new(drop));
         }
+    }
+
+    /// Has the journal swept if that is due. Returns the time by which failed sweeps have delayed erasure, in seconds.
+    pub(super) fn sweep_journal(&mut self, now: Now) -> u64 {
+        if now.mono_us >= self.sweep_at_us {
+            self.sweep_at_us = now.mono_us + SWEEP_INTERVAL_US;
+            let swept_us = Arc::clone(&self.swept_us);
+            let record = move |_| swept_us.store(now.mono_us, Ordering::Relaxed);
+            self.journal.commit(vec![FileChange::Sweep], Box::new(record));
+        }
+        now.mono_us.saturating_sub(self.swept_us.load(Ordering::Relaxed) + 2 * SWEEP_INTERVAL_US) / 1_000_000
     }
 
     /// Returns true if the shard has found corruption in its local files since the last call.
@@ -452,3 +480,6 @@ impl Drop for ClassRunner {
         self.tables.join();
     }
 }
+
+/// The time between two sweeps of the journal, which equals that between two rounds of its erasure.
+const SWEEP_INTERVAL_US: u64 = 600_000_000;

@@ -218,8 +218,9 @@ impl Scrubber {
             self.version += 1;
         }
         let interval_ms = u64::from(step.cx.config.scrub_interval_s) * 1000;
+        let first_pass_ms = if step.cx.config.class_group().is_some() { CLASS_FIRST_PASS_MS } else { FIRST_PASS_MS };
         let due_ms = match self.status.verified_ms {
-            0 => self.status.completed_ms + interval_ms.min(FIRST_PASS_MS),
+            0 => self.status.completed_ms + interval_ms.min(first_pass_ms),
             verified_ms => verified_ms + interval_ms,
         };
         // The clock may have been set back.
@@ -336,6 +337,8 @@ const PIECE_BYTES: u32 = 256 << 10;
 const DRIVE_BYTES_PER_S: u64 = 16 << 20;
 /// The time from the first start to the first pass, and the interval at which the wall clock is checked.
 const FIRST_PASS_MS: u64 = 3_600_000;
+/// The same for the shard of a storage class. It saves no progress, so each of its owners starts with a first pass.
+const CLASS_FIRST_PASS_MS: u64 = 300_000;
 /// The time for which the unused ends of segments are collected for one scan.
 const SUSPECTS_WAIT_US: u64 = 600_000_000;
 /// The minimum interval at which the progress of a pass is saved.
