@@ -298,6 +298,8 @@ pub struct AdoptionJob {
     pub(crate) now_s: u32,
     /// In group 0, the basins that are not being deleted.
     pub(crate) basins: Arc<[Arc<BasinInfo>]>,
+    /// In group 0, the highest basin ID that has been allocated.
+    pub(crate) last_basin_id: u64,
     /// In group 0, the keys and values of the rows of topics.
     pub(crate) topic_rows: Arc<[(Bytes, Bytes)]>,
 }

@@ -10,7 +10,7 @@ use tiering::Chunk;
 use crate::event::{BasinInfo, TokenChange};
 use crate::format::checkpoint::{
     CheckpointEnd, CheckpointHeader, ColdSegments, DeletionTimes, GroupRow, PendingUploads, Piece, PieceChecksum,
-    PieceKind, TieredSegments, Tombstones, UploadRow, decode_tombstones, next_piece, open,
+    PieceKind, TieredSegments, Tombstones, UploadRow, decode_tombstones, has_later_version, next_piece, open,
 };
 use crate::format::chunk::get_chunks;
 use crate::format::codec::{Malformed, Reader};
@@ -134,8 +134,11 @@ impl fmt::Display for LoadError {
 /// Decodes a checkpoint. `expected` is the directory ID, shard and segment size that it must belong to.
 pub(crate) fn load(bytes: &[u8], expected: (u128, ShardId, u64)) -> Result<LoadedCheckpoint, LoadError> {
     let corrupt = |_: Malformed| LoadError::Damaged("the checkpoint is corrupt");
-    let mut r =
-        open(bytes).ok_or(LoadError::Damaged("the checkpoint is corrupt or has an unsupported format version"))?;
+    let newer = LoadError::Foreign("the checkpoint was written by a newer version of Millrace");
+    if has_later_version(bytes) {
+        return Err(newer);
+    }
+    let mut r = open(bytes).ok_or(Malformed).map_err(corrupt)?;
     let mut loaded = LoadedCheckpoint {
         replay: LogEnd { end: Lsn(0), prev_lsn: Lsn(0), prev_header_crc: 0, epoch: 0 },
         durable_lsn: Lsn(0),
@@ -157,8 +160,7 @@ pub(crate) fn load(bytes: &[u8], expected: (u128, ShardId, u64)) -> Result<Loade
     let mut order = PieceOrder::default();
     while !r.is_empty() {
         let Piece { kind, payload, checksum } = Piece::read(&mut r).map_err(corrupt)?;
-        let kind = PieceKind::from_code(kind)
-            .ok_or(LoadError::Foreign("the checkpoint was written by a newer version of Millrace"))?;
+        let kind = PieceKind::from_code(kind).ok_or(newer)?;
         order.accept(kind).map_err(corrupt)?;
         if kind == PieceKind::Header && CheckpointHeader::decode(payload).map_err(corrupt)?.identity != expected {
             return Err(LoadError::Foreign("the checkpoint belongs to another data directory or shard"));

@@ -58,7 +58,8 @@ pub struct RecoverySummary {
     pub native_fallbacks_count: u64,
     /// The LSN at which writing resumes.
     pub end: Lsn,
-    /// A description of the corruption that was discarded, if the settings allowed data loss.
+    /// A description of the corruption that was discarded, if the settings allowed data loss. Repairs and writes
+    /// destroy the evidence, so a single server's driver must first create the marker of [`LogImage::has_loss_marker`].
     pub discarded_corruption: Option<String>,
     /// The segments from which extents were replayed, in order. Their data may have reached only a cache, so the driver
     /// must sync them before it starts the shard, which treats all of it as durable.
@@ -97,6 +98,12 @@ impl Shard {
     /// # Errors
     /// Fails if durable data is corrupt or missing.
     pub fn recover(config: ShardConfig, image: &dyn LogImage) -> Result<(Self, RecoverySummary), RecoveryError> {
+        if image.has_loss_marker() && !config.accept_data_loss {
+            return Err(config.truncatable_error(
+                "a start with --accept-data-loss has truncated the log, but has ended before the streams skipped the \
+                 sequence numbers of the lost records",
+            ));
+        }
         Self::recover_with(config, image, None)
     }
 
@@ -391,7 +398,8 @@ fn load_checkpoint(
                 });
                 return Ok(CheckpointLoad { loaded, used: Some(copy), checkpoint_corruption });
             }
-            Err(problem) => checkpoint_corruption = checkpoint_corruption.or(Some(problem)),
+            Err(problem @ LoadError::Foreign(_)) => checkpoint_corruption = Some(problem),
+            Err(problem @ LoadError::Damaged(_)) => checkpoint_corruption = checkpoint_corruption.or(Some(problem)),
         }
     }
     match checkpoint_corruption {
@@ -411,7 +419,10 @@ fn load_checkpoint(
 
 fn listed_tables(config: &ShardConfig, image: &dyn LogImage) -> Result<Manifest, RecoveryError> {
     let Some(bytes) = image.tables() else { return Ok(Manifest::default()) };
-    Manifest::decode(bytes).map_err(|unreadable| config.unusable_log_error(format_args!("tables: {unreadable}")))
+    Manifest::decode(bytes).map_err(|error| match error {
+        TableDecodeError::Corrupt(_) => config.unusable_log_error(format_args!("tables: {error}")),
+        TableDecodeError::UnsupportedVersion(_) => config.fatal_error(format_args!("tables: {error}")),
+    })
 }
 
 /// Returns the table list without the tables of `segment` and later, for a log that is truncated in `segment`. Those
