@@ -385,7 +385,7 @@ const TIER: &[ShardMetric] = &[
         "millrace_shard_tier_unverified_evictions_total",
         Counter,
         "Log segments that were evicted without a verification of their chunks, because the log needed the space while \
-         the bucket was unreachable or an index table was corrupt.",
+         the bucket was unreachable or the index was not read in time.",
         |s| s.tier_unverified_evictions_total,
     ),
     metric(
