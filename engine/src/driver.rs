@@ -102,6 +102,7 @@ pub use crate::driver::datadir::manage::{
 pub use crate::driver::datadir::mirrored::MirroredFile;
 pub use crate::driver::datadir::restore::{
     RestoreClassError, RestoreTarget, clear_interrupted_restore, preview_restore, restore_class, restore_directory,
+    salvage_class,
 };
 pub use crate::driver::datadir::restore_backup::{RestoreBackupError, restore_directory_from_backup};
 pub use crate::driver::io::limit::IoLimit;

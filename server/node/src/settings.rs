@@ -301,8 +301,9 @@ settings! {
     /// local disks are not erased. Use the same value on all nodes
     #[syntax(ZeroAs("auto"))]
     erasure_deadline: Period = Period::ZERO, "erasure-deadline", "MILLRACE_ERASURE_DEADLINE";
-    /// Time between the starts of two passes of the scrubber, which verifies the checksums on the local disks and
-    /// repairs what is corrupt. At least 1d. With `off`, only `millrace cluster scrub` starts a pass
+    /// Time between the starts of two passes of the scrubber, which verifies the local disks and the journals of
+    /// storage classes, repairs what is corrupt, and writes the catalogs in the tier again. At least 1d. With `off`,
+    /// only `millrace cluster scrub` starts a pass
     #[syntax(ZeroAs("off"))]
     scrub_interval: Period = Period::from_days(7), "scrub-interval", "MILLRACE_SCRUB_INTERVAL";
     /// Number of shards for each of the Standard and Express storage classes, from 1 to 9. New streams are spread over
