@@ -26,11 +26,11 @@ DAMAGES = {
 }
 
 
-@pytest.mark.full
 def is_replaced(table):
     return not table.exists() and any(table.parent.glob("*.tbl"))
 
 
+@pytest.mark.full
 def test_a_server_rebuilds_a_table_that_was_damaged_while_it_was_stopped(tmp_path):
     with Millrace(tmp_path / "data", arguments=ARGUMENTS) as server:
         basin = raw_http.Basin(server.target, "some-basin")

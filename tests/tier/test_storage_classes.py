@@ -299,9 +299,10 @@ def test_a_rebuild_loses_only_the_records_without_an_intact_copy(tmp_path):
         assert (bodies(flipped), bodies(late)) == (["before"], ["after"])
         assert holed.read(seq_num=1).status == 500
         name = f"{basin.name}/{holed.name}"
-        marked = finish(spawn("cluster", "mark-lost", "--yes", name, 1, "--endpoint", server.target))
-        assert marked.returncode == 0, marked
-        assert [record["body"] for record in holed.read(seq_num=0).json()["records"]] == ["before", "after"]
+        mark = ["cluster", "mark-lost", "--yes", name, 1, "--endpoint", server.target]
+        # The class learns the tier's feature level shortly after the start.
+        wait_until(lambda: finish(spawn(*mark)).returncode == 0, "the record is marked as lost")
+        assert [holed.read(seq_num=at).json()["records"][0]["body"] for at in (0, 1)] == ["before", "after"]
 
 
 def test_a_corrupt_local_file_of_a_class_is_downloaded_again(tmp_path):
