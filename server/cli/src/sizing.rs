@@ -396,7 +396,7 @@ mod tests {
     fn an_older_directory_that_gains_drives_has_no_shard_for_only_group_0() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let config = NodeConfig { shards: Some(3), ..NodeConfig::new(dir.path().to_owned()) };
-        engine::driver::init_directory(&config).expect("the directory is created");
+        init_directory(&config).expect("the directory is created");
         let arguments = ["--data", dir.path().to_str().expect("UTF-8"), "--drives", "/a"];
         let plan = plan(&arguments, Machine { recorded_shards: Some(3), ..LARGE });
         assert_eq!((plan.shards_count, plan.settings.data_shards_count(plan.shards_count)), (3, 3));
