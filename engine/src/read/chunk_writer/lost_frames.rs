@@ -76,7 +76,7 @@ mod tests {
         let mut frame = FrameHeader {
             stream: StreamId(1),
             first_seq_num: seq_nums.start,
-            numbers_count: (seq_nums.end - seq_nums.start) as u32,
+            numbers_count: u32::try_from(seq_nums.end - seq_nums.start).unwrap(),
             first_timestamp: timestamp,
             last_timestamp: timestamp,
             ..FrameHeader::new(FrameKind::Batch, GROUP)

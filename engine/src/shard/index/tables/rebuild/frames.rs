@@ -311,7 +311,8 @@ mod tests {
                 match search.advance(step, 1 << 20, &mut gaps, &mut rows) {
                     SearchProgress::Paused => {}
                     SearchProgress::NeedBytes(start, len) => {
-                        search.on_read(geometry, Ok(&file[geometry.offset(start) as usize..][..len as usize]), &gaps);
+                        let offset = usize::try_from(geometry.offset(start)).unwrap();
+                        search.on_read(geometry, Ok(&file[offset..][..len as usize]), &gaps);
                     }
                     SearchProgress::Done => return,
                 }
