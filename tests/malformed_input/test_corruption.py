@@ -207,15 +207,15 @@ class CorruptedCopy:
         obstacle.mkdir()
         accepting = Millrace(self.data, self.original.driver, [*ARGUMENTS, "--accept-data-loss"])
         accepting.spawn()
-        expect_startup_error(accepting, "restored the header and the size")
+        expect_startup_error(accepting, None)
+        assert path.stat().st_size == 16 << 20
         obstacle.rmdir()
         self.server.spawn()
         expect_startup_error(self.server, "a start with --accept-data-loss has truncated the log")
-        with accepting:
-            read(accepting, self.original.basin_name, "one")
-        with self.server as server:
-            tail = raw_http.Basin(server.target, self.original.basin_name).stream("one").send("GET", "/records/tail")
-        assert tail.json()["tail"]["seq_num"] > 2_000_000_000
+        for server in (accepting, self.server):
+            with server:
+                stream = raw_http.Basin(server.target, self.original.basin_name).stream("one")
+                assert stream.send("GET", "/records/tail").json()["tail"]["seq_num"] > 2_000_000_000
 
     def tear_last_sector(self):
         path, end = last_written(log_segments(self.data))
