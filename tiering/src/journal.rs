@@ -204,7 +204,7 @@ impl Journal {
         // The previous owner may have stored further bundles before it was fenced.
         journal.bundles.extend(journal.location.list_bundles().await.unwrap_or(bundles));
         journal.delete_unneeded();
-        drop(tokio::spawn(journal.sweep()));
+        drop(tokio::spawn(journal.prune()));
         Ok(journal)
     }
 
@@ -306,7 +306,7 @@ impl Journal {
     }
 
     /// Deletes the released slots, their bundles and the replaced blobs, unless the journal still references one of
-    /// them. Its references may come from the bucket. A sweep deletes the unreferenced objects that this leaves.
+    /// them. Its references may come from the bucket. [`Self::prune`] deletes the unreferenced ones that remain.
     fn delete_unneeded(&mut self) {
         let replaced = std::mem::take(&mut self.replaced);
         let slots = std::mem::take(&mut self.released);

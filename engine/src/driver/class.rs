@@ -427,7 +427,7 @@ impl ClassShardOwner {
             }
             ClassShardState::Open(runner) => {
                 let mut stats = runner.stats();
-                stats.erasure_delay_seconds = stats.erasure_delay_seconds.max(runner.sweep_journal(now));
+                stats.erasure_delay_seconds = stats.erasure_delay_seconds.max(runner.prune_journal(now));
                 runner.report_errors(&stats, now);
                 runner.scrub_journal(&stats);
                 stats

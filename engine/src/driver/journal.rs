@@ -98,7 +98,7 @@ pub enum FileChange {
     Scrub,
     /// Changes no file, but deletes the objects that the journal no longer references. Must be submitted on its own.
     /// Its callback is dropped if some may remain, which does not affect later changes.
-    Sweep,
+    Prune,
     /// Changes no file. Must be submitted on its own, and last. It completes after the journal has been dropped, once
     /// the latest commits have their second copies.
     Close,

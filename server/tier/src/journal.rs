@@ -145,7 +145,7 @@ impl JournalCommitter {
         }
     }
 
-    /// Stores the second copies of the latest commits. The next owner's sweep deletes them once they are unneeded.
+    /// Stores the second copies of the latest commits. The next owner prunes them once they are unneeded.
     async fn close(mut self) {
         self.uploads.abort_all();
         self.scrubbing.abort_all();
@@ -168,10 +168,10 @@ impl JournalCommitter {
             self.on_close = Some(done);
             return;
         }
-        if matches!(changes[..], [FileChange::Sweep]) {
-            let sweep = guard(Arc::clone(&self.context), self.journal.sweep());
+        if matches!(changes[..], [FileChange::Prune]) {
+            let pruning = guard(Arc::clone(&self.context), self.journal.prune());
             tokio::spawn(async move {
-                if sweep.await == Ok(true) {
+                if pruning.await == Ok(true) {
                     done(Ok(()));
                 }
             });
@@ -209,7 +209,7 @@ pub(crate) fn apply(journal: &mut Journal, change: FileChange) -> Option<PathBuf
         FileChange::Write { path, offset, bytes } => journal.write(file_name_of(&path), offset, bytes),
         FileChange::Remove(path) => journal.remove(&file_name_of(&path)),
         FileChange::Put(path) => return Some(path),
-        FileChange::Scrub | FileChange::Sweep | FileChange::Close => {}
+        FileChange::Scrub | FileChange::Prune | FileChange::Close => {}
     }
     None
 }

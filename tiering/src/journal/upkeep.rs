@@ -1,4 +1,4 @@
-//! The background jobs of a journal's owner: it uploads [bundles](super::copies), scrubs the stored objects, and sweeps
+//! The background jobs of a journal's owner: it uploads [bundles](super::copies), scrubs the stored objects, and prunes
 //! the unreferenced ones.
 //!
 //! The jobs run concurrently with commits, so the first two can store an object that the journal has released
@@ -76,7 +76,7 @@ impl Journal {
     /// and a previous owner may have stored an object after its deletion. Returns true if no such object remains.
     ///
     /// Whole files of this epoch stay, because their upload precedes their reference. They have no records.
-    pub fn sweep(&self) -> impl Future<Output = bool> + use<> {
+    pub fn prune(&self) -> impl Future<Output = bool> + use<> {
         let location = Arc::clone(&self.location);
         let contents = self.contents.clone();
         let next = self.next;

@@ -65,10 +65,10 @@ pub(super) struct ClassRunner {
     counter_log: CounterLog,
     /// The start of the last complete pass of the scrubber in Unix milliseconds, or 0.
     scrubbed_ms: u64,
-    /// The time at which the next sweep of the journal is due.
-    sweep_at_us: u64,
-    /// The start of the last sweep that has left no unreferenced object.
-    swept_us: Arc<AtomicU64>,
+    /// The time at which the journal is pruned next.
+    prune_at_us: u64,
+    /// The start of the last pruning that has left no unreferenced object.
+    pruned_us: Arc<AtomicU64>,
     /// The last result of [`Shard::corrupt_copies_total`].
     corrupt_copies_total: u64,
     /// True once this incarnation's term is durable, so that no other incarnation can use the same term.
@@ -179,8 +179,8 @@ impl ClassRunner {
             timer_at_us: None,
             counter_log: CounterLog::default(),
             scrubbed_ms: 0,
-            sweep_at_us: 0,
-            swept_us: Arc::default(),
+            prune_at_us: 0,
+            pruned_us: Arc::default(),
             corrupt_copies_total: 0,
             is_ready: false,
             outputs: Vec::new(),
@@ -190,9 +190,9 @@ impl ClassRunner {
     }
 
     pub(super) fn start(&mut self, now: Now) {
-        // Opening the journal has started a sweep.
-        self.sweep_at_us = now.mono_us + SWEEP_INTERVAL_US;
-        self.swept_us.store(now.mono_us, Ordering::Relaxed);
+        // Opening the journal has started to prune it.
+        self.prune_at_us = now.mono_us + PRUNE_INTERVAL_US;
+        self.pruned_us.store(now.mono_us, Ordering::Relaxed);
         self.shard.start(now, &mut self.effects);
     }
 
@@ -239,15 +239,15 @@ impl ClassRunner {
         }
     }
 
-    /// Has the journal swept if that is due. Returns the time by which failed sweeps have delayed erasure, in seconds.
-    pub(super) fn sweep_journal(&mut self, now: Now) -> u64 {
-        if now.mono_us >= self.sweep_at_us {
-            self.sweep_at_us = now.mono_us + SWEEP_INTERVAL_US;
-            let swept_us = Arc::clone(&self.swept_us);
-            let record = move |_| swept_us.store(now.mono_us, Ordering::Relaxed);
-            self.journal.commit(vec![FileChange::Sweep], Box::new(record));
+    /// Has the journal pruned if that is due. Returns the time by which failures have delayed erasure, in seconds.
+    pub(super) fn prune_journal(&mut self, now: Now) -> u64 {
+        if now.mono_us >= self.prune_at_us {
+            self.prune_at_us = now.mono_us + PRUNE_INTERVAL_US;
+            let pruned_us = Arc::clone(&self.pruned_us);
+            let record = move |_| pruned_us.store(now.mono_us, Ordering::Relaxed);
+            self.journal.commit(vec![FileChange::Prune], Box::new(record));
         }
-        now.mono_us.saturating_sub(self.swept_us.load(Ordering::Relaxed) + 2 * SWEEP_INTERVAL_US) / 1_000_000
+        now.mono_us.saturating_sub(self.pruned_us.load(Ordering::Relaxed) + 2 * PRUNE_INTERVAL_US) / 1_000_000
     }
 
     /// Returns true if the shard has found corruption in its local files since the last call.
@@ -481,5 +481,5 @@ impl Drop for ClassRunner {
     }
 }
 
-/// The time between two sweeps of the journal, which equals that between two rounds of its erasure.
-const SWEEP_INTERVAL_US: u64 = 600_000_000;
+/// The interval at which the journal is pruned, which equals that of the rounds of its erasure.
+const PRUNE_INTERVAL_US: u64 = 600_000_000;

@@ -185,7 +185,7 @@ async fn a_salvage_keeps_all_other_commits_and_the_bytes_of_a_corrupt_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_sweep_deletes_what_a_previous_owner_has_stored_late() {
+async fn pruning_deletes_what_a_previous_owner_has_stored_late() {
     let (buckets, mut previous) = TestBuckets::with_journal(1, "deleted").await;
     let late_copy = previous.copy();
     let (mut journal, _) = buckets.open(2).await.unwrap();
@@ -202,10 +202,10 @@ async fn a_sweep_deletes_what_a_previous_owner_has_stored_late() {
         bucket.overwrite(name, object.clone()).await.unwrap();
     }
 
-    assert!(journal.sweep().await);
+    assert!(journal.prune().await);
     assert_eq!(journal.location.list_bundles().await.unwrap(), []);
     let listed = journal.location.slots.list().await.unwrap();
     assert_eq!(listed.filled().collect::<Vec<_>>(), [Slot::first(2).advance(1)]);
     buckets.zones[0].0.inject_always(Fault::Refused);
-    assert!(!journal.sweep().await);
+    assert!(!journal.prune().await);
 }
