@@ -217,3 +217,43 @@ const DIRECT_BYTES_MAX: usize = 3 << 20;
 /// Number of attempts to read a range that fails with `EIO`. `READ_PAUSE` is the delay between them.
 const READ_ATTEMPTS: usize = 3;
 const READ_PAUSE: Duration = Duration::from_millis(300);
+
+#[cfg(test)]
+mod tests {
+    use model::GroupId;
+    use table::{FileId, FileOffset, Row};
+    use tiering::ChunkId;
+
+    use super::*;
+    use crate::format::frame::{FrameHeader, FrameKind};
+    use crate::log::Geometry;
+    use crate::log::tier_job::SegmentIndex;
+    use crate::read::raw_frames::row_for_frame;
+
+    #[test]
+    fn an_upload_reports_the_rows_of_a_removed_segment_as_corrupt() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = SegmentFiles::open(LogDir::at(dir.path().to_owned()), false, &[]).unwrap();
+        let inbox = Arc::new(Inbox::new(Vec::new()).unwrap());
+        let request = TierRequest::new(ShardId(0), IoLimit::default(), TierJob::Probe, &files, inbox);
+        let geometry = Geometry { segment_bytes: 8 << 20 };
+        let frame =
+            FrameHeader { numbers_count: 1, payload_bytes: 100, ..FrameHeader::new(FrameKind::Batch, GroupId(1)) };
+        let row = Row { location: FileOffset { file: FileId(1), offset: 8192 }, ..row_for_frame(&frame, &[]) };
+        let job = UploadJob {
+            group: frame.group,
+            segment: SegmentNo(1),
+            range: geometry.range(SegmentNo(1)),
+            geometry,
+            after: None,
+            id: ChunkId { term: 1, number: 1 },
+            applied_index: 1,
+            ids_count: 1,
+            index: SegmentIndex::Rows([vec![row]].into()),
+            directory: Arc::default(),
+            repair: None,
+        };
+        let (stored, _) = request.build_chunk(&job, ChunkOptions::default()).unwrap();
+        assert_eq!(stored, UploadedChunk { chunk: None, next: None, corrupt_row: Some(row) });
+    }
+}
