@@ -146,10 +146,11 @@ fn a_stream_yields_its_name_only_to_a_claim_that_follows_its_last_append() {
         let mut survivor = leader();
         let mut lost = start(survivor.disk.clone());
         create_ready_claim(&mut lost, target("new"));
+        lost.advance_time(FLUSH_MS);
         survivor.advance_time(delay_ms);
         survivor.append("new", &[b"record"]);
-        survivor.disk.catalogs.remove(&group);
-        survivor.disk.notes = lost.disk.notes;
+        survivor.advance_time(60_000);
+        survivor.disk.catalogs.insert(group, lost.disk.catalogs[&group].clone());
         assert_eq!(matches!(force(survivor, group).tail("new"), Reply::Tail(_)), is_kept);
     }
 }
