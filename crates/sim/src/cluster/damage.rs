@@ -4,11 +4,10 @@
 //! restarts and the reuse of the log follow in a random order, so that any of them can meet the damage first. The
 //! round ends with a scrub, after which the operator marks the named records as lost. The rules are in [`oracle`].
 
-use std::collections::BTreeSet;
 use std::ops::Range;
 
 use engine::event::{MarkLost, Op, Reply};
-use engine::shard::{ErasureDeadline, LogImage, RepairState, Shard};
+use engine::shard::{ErasureDeadline, RepairState, Shard};
 use model::{Failure, GroupId};
 
 use self::census::Census;
@@ -31,7 +30,6 @@ struct DamageScenario<'a> {
     workload: Workload,
     census: Census,
     oracle: CopyOracle,
-    nodes_with_damaged_tables: BTreeSet<usize>,
     /// The chunks that this round has damaged.
     originals: Vec<OriginalChunk>,
 }
@@ -54,7 +52,6 @@ pub(super) fn run(cluster: &mut Cluster) -> Result<(), ScenarioViolation> {
         workload: Workload::default(),
         census: Census::default(),
         oracle: CopyOracle::default(),
-        nodes_with_damaged_tables: BTreeSet::new(),
         originals: Vec::new(),
     }
     .run()
@@ -121,18 +118,7 @@ impl DamageScenario<'_> {
         for _ in 0..self.cluster.rng.between(1, 3) {
             self.disturb()?;
         }
-        self.restart_stuck_rebuilds()
-    }
-
-    /// Restarts the nodes whose rebuild of a table may wait for a truncated segment, which only a start extends.
-    fn restart_stuck_rebuilds(&mut self) -> Result<(), ScenarioViolation> {
-        for node in std::mem::take(&mut self.nodes_with_damaged_tables) {
-            let disk = &self.cluster.nodes[node].directory.shards[0].disk;
-            if disk.segments().into_iter().any(|segment| (disk.bytes(segment).len() as u64) < SEGMENT_BYTES) {
-                self.cluster.kill(node);
-            }
-        }
-        self.await_replicas()
+        Ok(())
     }
 
     /// Starts an outage of the bucket, and writes records whose upload will meet the next faults.

@@ -200,7 +200,6 @@ impl DamageScenario<'_> {
         tables.extend(damage.apply(bytes).map(|bytes| (id, bytes)));
         cluster.counts.files_damaged += 1;
         cluster.note(node, format_args!("has {damage:?} in {id:?}"));
-        self.nodes_with_damaged_tables.insert(node);
         // A running shard has the file open, and some of its blocks in memory.
         if cluster.rng.one_in(2) {
             cluster.kill(node);
