@@ -237,9 +237,13 @@ impl Disk {
                 self.synced(id);
             }
             DiskJob::Read { offset, len, .. } => {
-                let bytes = file.and_then(|file| self.files.get(&file));
-                read =
-                    bytes.and_then(|b| b.get(*offset..*offset + *len)).map(Bytes::copy_from_slice).unwrap_or_default();
+                let bytes = file.and_then(|file| self.files.get(&file)).map_or_default(Vec::as_slice);
+                // The driver fills a block that a truncation has cut.
+                if *offset + *len <= bytes.len().next_multiple_of(BLOCK_BYTES) {
+                    let mut blocks = bytes[*offset..bytes.len().min(*offset + *len)].to_vec();
+                    blocks.resize(*len, 0);
+                    read = blocks.into();
+                }
             }
             DiskJob::Prepare { segment, recycled, zeros_from, header } => {
                 self.put_segment(*segment, recycled.map(|old| (old, *zeros_from)), header)

@@ -133,22 +133,31 @@ impl LogRead {
     }
 
     /// Converts the finished read into its completion.
-    pub(crate) fn into_completion(self, read: io::Result<()>) -> Completion {
-        let result = match read {
-            Ok(()) => Ok(Bytes::from_owner(self.buffer).slice(..self.len)),
-            Err(error) => {
-                let location = format!("at offset {} of {}", self.offset, self.file.path.display());
-                let reason = format!("cannot read {} bytes {location}: {error}", self.len);
-                Err(if is_resource_exhausted(&error) {
-                    ReadFailure::Transient(reason)
-                } else if self.file.file.metadata().is_ok_and(|file| file.len() < self.offset + self.len as u64) {
-                    ReadFailure::Truncated(reason)
-                } else {
-                    ReadFailure::Device(reason)
-                })
-            }
-        };
+    pub(crate) fn into_completion(mut self, read: io::Result<()>) -> Completion {
+        let read = read.or_else(|error| self.handle_error(&error));
+        let result = read.map(|()| Bytes::from_owner(self.buffer).slice(..self.len));
         Completion::Event(Event::LogRead { id: self.id, result })
+    }
+
+    /// Classifies a failed read. If a truncated file ends within the last block, it fills that block with zeros
+    /// instead, because the frames before the cut are intact.
+    fn handle_error(&mut self, error: &io::Error) -> Result<(), ReadFailure> {
+        let location = format!("at offset {} of {}", self.offset, self.file.path.display());
+        let reason = format!("cannot read {} bytes {location}: {error}", self.len);
+        if is_resource_exhausted(error) {
+            return Err(ReadFailure::Transient(reason));
+        }
+        let end = self.offset + self.len as u64;
+        let missing_bytes = self.file.file.metadata().map_or(0, |file| end.saturating_sub(file.len()));
+        match usize::try_from(missing_bytes) {
+            Ok(0) => Err(ReadFailure::Device(reason)),
+            Ok(missing_bytes @ 1..BLOCK_BYTES) => {
+                let present_bytes = self.len - missing_bytes;
+                self.memory()[present_bytes..].fill(0);
+                Ok(())
+            }
+            Ok(_) | Err(_) => Err(ReadFailure::Truncated(reason)),
+        }
     }
 }
 

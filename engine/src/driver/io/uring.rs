@@ -606,6 +606,22 @@ mod tests {
     }
 
     #[test]
+    fn a_block_that_a_truncation_has_cut_keeps_its_first_bytes() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = segment(dir.path());
+        std::fs::write(&file.path, [7; 4096 + 100]).unwrap();
+        let doorbell = Doorbell::new().unwrap();
+        let mut ring = new_ring(&doorbell);
+        ring.read(log_read(1, &file, 0, 8192));
+        let mut completions = wait(&mut ring, &doorbell, 1);
+        completions.push(log_read(2, &file, 0, 8192).perform(&IoLimit::default()));
+        for completion in completions {
+            let Completion::Event(Event::LogRead { result, .. }) = completion else { panic!("{completion:?}") };
+            assert_eq!(result.unwrap(), [[7; 4096 + 100].as_slice(), &[0; 4096 - 100]].concat());
+        }
+    }
+
+    #[test]
     fn a_read_past_the_end_fails_and_the_ring_stays_usable() {
         let dir = tempfile::tempdir().unwrap();
         let file = segment(dir.path());
