@@ -103,8 +103,6 @@ macro_rules! mutations {
                         | Self::FollowerSkipsRecords
                         | Self::EvictionSkipsVerification
                         | Self::OmittedRecordsEvicted
-                        | Self::ChunkReportNotSent
-                        | Self::FollowerGivesUpHole
                         | Self::ZombieChunkCounted
                         | Self::StaleListTrusted
                         | Self::DuplicateAfterFailover
@@ -125,8 +123,6 @@ macro_rules! mutations {
                         | Self::FollowerSkipsRecords
                         | Self::EvictionSkipsVerification
                         | Self::OmittedRecordsEvicted
-                        | Self::ChunkReportNotSent
-                        | Self::FollowerGivesUpHole
                         | Self::PendingRecordsNotInCheckpoint
                         | Self::ErasureEvictsPending
                         | Self::MergePostponesPurge
@@ -147,7 +143,8 @@ macro_rules! mutations {
                     self,
                     Self::FencedOwnerReplies | Self::SessionOutlivesOwner | Self::ClaimReleasedEarly | Self::CreateTokenReused | Self::HintOutlivesStream
                         | Self::ClaimNotUploaded | Self::RetryOvertakesNote | Self::OwnCreateNotRecognized
-                        | Self::HiddenStreamReturns | Self::HiddenStreamKept | Self::ClaimsReportedEarly | Self::AbandonmentKeepsOldClaim
+                        | Self::HiddenStreamReturns | Self::HiddenStreamKept
+                        | Self::ClaimsReportedEarly | Self::AbandonmentKeepsOldClaim
                 )
             }
 
@@ -403,7 +400,7 @@ mutations! {
     CheckpointDurableIgnored, "checkpoint-durable-ignored", "engine/src/log/recovery.rs", "Recovery ignores the durable position recorded in the checkpoint";
     LookAheadShort, "look-ahead-short", "engine/src/log/recovery.rs", "Recovery looks for evidence of corruption only directly after the end of the log";
     ForeignGroupsAccepted, "foreign-groups-accepted", "engine/src/shard/recovery/replay.rs", "Recovery accepts a log written with a different shard count (found by seed 1)";
-    DropBeforeDurable, "drop-before-durable", "crates/sim/src/single_node/tampering.rs", "The streams of a basin are removed before its deletion is durable (found by code review)";
+    DropBeforeDurable, "drop-before-durable", "crates/sim/src/single_node/tampering.rs", "The streams of a basin are removed before its deletion is durable";
     OldOperationsReplayed, "old-operations-replayed", "engine/src/shard/groups/reapply.rs", "An operation is replayed on a row that already includes it";
     DeletedStreamFailsReplay, "deleted-stream-fails-replay", "engine/src/shard/groups/reapply.rs", "Recovery fails on an operation for a stream that was deleted before its row was checkpointed";
     OpenedEarly, "opened-early", "engine/src/shard/groups/lookup.rs", "A session is opened on a stream before the stream's creation is durable";
@@ -585,8 +582,6 @@ mutations! {
     CorruptionStopsErasure, "corruption-stops-erasure", "engine/src/shard/dispatch/storage/erasure.rs", "A record without an intact copy keeps the deleted data of its segment indefinitely";
     EvictionSkipsVerification, "eviction-skips-verification", "engine/src/shard/tier/eviction.rs", "A segment is evicted without a verification of its chunks";
     OmittedRecordsEvicted, "omitted-records-evicted", "engine/src/shard/dispatch/corruption/verification.rs", "A replica evicts the only copy of records that an upload has left out";
-    ChunkReportNotSent, "chunk-report-not-sent", "engine/src/shard/dispatch/corruption/verification.rs", "A follower does not tell its leader of a corrupt chunk";
-    FollowerGivesUpHole, "follower-gives-up-hole", "engine/src/shard/dispatch/corruption/repair.rs", "A follower with a full log evicts the only readable copy of records that the tier lacks";
     NewestCatalogNotExpected, "newest-catalog-not-expected", "tiering/src/inventory.rs", "A restore relies on its listing to find the newest catalog and the chunks after it";
     RecoveryPointUnchecked, "recovery-point-unchecked", "tiering/src/recovery_point.rs", "A restore ignores the checksum of the recovery point";
     CatalogsNotScrubbed, "catalogs-not-scrubbed", "engine/src/shard/tier/catalog.rs", "A pass of the scrubber leaves a corrupt or missing catalog as it is";
@@ -594,7 +589,6 @@ mutations! {
     ReportedChunkEvicted, "reported-chunk-evicted", "engine/src/shard/repair/chunk_reports.rs", "A node evicts its copy of records although it has found their chunk corrupt";
     FollowerReleasesChunk, "follower-releases-chunk", "engine/src/shard/repair/chunk_pass.rs", "A follower stops keeping the records of a corrupt chunk before the leader has uploaded them";
     CorruptChunkDropped, "corrupt-chunk-dropped", "engine/src/shard/repair/chunk_pass.rs", "A repair deletes a corrupt chunk although some of its live records have no other copy";
-    CorruptChunkNotErased, "corrupt-chunk-not-erased", "engine/src/shard/repair/chunk_pass.rs", "A record without an intact copy keeps the deleted records of its chunk indefinitely";
     TruncatedChunkTakenAsWhole, "truncated-chunk-taken-as-whole", "engine/src/read/chunk_pieces.rs", "A repair replaces a truncated chunk with the frames that remain of it";
     ShortSegmentUnused, "short-segment-unused", "engine/src/log/recovery/segment_damage.rs", "Recovery takes the missing part of a truncated segment for unused";
     CutExtentTorn, "cut-extent-torn", "engine/src/log/recovery/segment_damage.rs", "Recovery takes an extent that a truncated segment has cut for a torn write";

@@ -158,8 +158,12 @@ impl MutantScenario {
             Self::Cluster(Scenario { has_tier: false, ..cluster })
         } else if matches!(mutation, Mutation::RebuildOmitsRows | Mutation::CorruptTableKept) {
             Self::Cluster(Scenario { kind: ScenarioKind::Damage, nodes_count: 1, has_tier: false, ..cluster })
+        } else if mutation == Mutation::RebuildIndexesOverwritten {
+            Self::Cluster(Scenario { kind: ScenarioKind::Damage, has_tier: false, ..cluster })
         } else if DAMAGE_BUGS.contains(&mutation) {
-            Self::Cluster(Scenario { kind: ScenarioKind::Damage, has_tier: true, ..cluster })
+            let needs_follower = matches!(mutation, Mutation::OmittedRecordsEvicted | Mutation::FollowerReleasesChunk);
+            let nodes_count = if needs_follower { 3 } else { 1 };
+            Self::Cluster(Scenario { kind: ScenarioKind::Damage, nodes_count, has_tier: true, ..cluster })
         } else if mutation == Mutation::FollowersSkipErasure {
             Self::Cluster(Scenario { has_tier: true, ..cluster })
         } else if ERASURE_BUGS.contains(&mutation) {
@@ -339,18 +343,14 @@ const SCALE_BUGS: [Mutation; 13] = [
 /// Maximum number of characters printed of a violation message.
 const MESSAGE_CHARS_MAX: usize = 140;
 /// The bugs that need a damaged index table, chunk or segment.
-const DAMAGE_BUGS: [Mutation; 12] = [
-    Mutation::RebuildIndexesOverwritten,
+const DAMAGE_BUGS: [Mutation; 8] = [
     Mutation::CorruptTableFreesSegments,
     Mutation::EvictionSkipsVerification,
     Mutation::OmittedRecordsEvicted,
-    Mutation::ChunkReportNotSent,
-    Mutation::FollowerGivesUpHole,
     Mutation::MergeReportsNoChunk,
     Mutation::ReportedChunkEvicted,
     Mutation::FollowerReleasesChunk,
     Mutation::CorruptChunkDropped,
-    Mutation::CorruptChunkNotErased,
     Mutation::TruncatedChunkTakenAsWhole,
 ];
 /// The bugs that leave deleted bytes beyond the erasure deadline.

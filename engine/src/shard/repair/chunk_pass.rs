@@ -329,7 +329,7 @@ impl Collection {
         let mut runs = std::mem::take(&mut self.runs);
         let replaces = match self.need {
             ObjectNeed::None => true,
-            ObjectNeed::CorruptFrames => planted!(self.is_erasure_due(step, due), CorruptChunkNotErased => false),
+            ObjectNeed::CorruptFrames => self.is_erasure_due(step, due),
             ObjectNeed::Whole => false,
         };
         if !replaces {

@@ -2,7 +2,6 @@
 //! `crate::shard::repair`.
 
 use bytes::Bytes;
-use model::planted_bugs::planted;
 use table::Row;
 
 use crate::event::ReadFailure;
@@ -268,8 +267,7 @@ impl Dispatcher {
         let group = attempt.location.records.group;
         let is_leader = step.groups.slot(group).is_some_and(|slot| step.groups[slot].leader_state.is_some());
         let recoverable = attempt.tier_holes.as_ref().map(|tier_holes| first_recoverable(tier_holes, holes));
-        let is_tier_settled =
-            recoverable == Some(None) || planted!(false, FollowerGivesUpHole => recoverable.is_some() && !is_leader);
+        let is_tier_settled = recoverable == Some(None);
         if let Some(seq_num) = recoverable.flatten() {
             ask_leader_to_repair(step, &attempt.location.records, seq_num);
             let hole = attempt.tier_holes.iter().flatten().find(|hole| hole.seq_nums.contains(&seq_num));

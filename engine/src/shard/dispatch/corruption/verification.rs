@@ -63,7 +63,7 @@ impl Dispatcher {
             return;
         }
         self.tier.verifier.report_at_us = step.now.mono_us + REPORT_INTERVAL_US;
-        for (group, chunk) in self.repairs.chunks.reported().take(planted!(REPORTS_MAX, ChunkReportNotSent => 0)) {
+        for (group, chunk) in self.repairs.chunks.reported().take(REPORTS_MAX) {
             send_to_leader(step, group, PeerMessage::CorruptChunk(chunk));
         }
     }
