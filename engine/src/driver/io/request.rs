@@ -151,7 +151,8 @@ impl LogRead {
         let missing_bytes = self.file.file.metadata().map_or(0, |file| end.saturating_sub(file.len()));
         match usize::try_from(missing_bytes) {
             Ok(0) => Err(ReadFailure::Device(reason)),
-            Ok(missing_bytes @ 1..BLOCK_BYTES) => {
+            // A short read has no error number. After any other failure, the buffer has old contents.
+            Ok(missing_bytes @ 1..BLOCK_BYTES) if error.raw_os_error().is_none() => {
                 let present_bytes = self.len - missing_bytes;
                 self.memory()[present_bytes..].fill(0);
                 Ok(())

@@ -23,7 +23,9 @@ impl Indexer {
     pub(crate) fn relocate_for_erasure(&mut self, log: &Log, due: BTreeSet<SegmentNo>, margin_s: u32) {
         let due_bytes = due.len() as u64 * log.geometry().segment_bytes;
         let time_s = u64::from(margin_s / ERASURE_SPEEDUP).max(1);
-        let bytes_per_s = (due_bytes / time_s).clamp(self.cleaner.due_bytes_per_s, LOW_SPACE_BYTES_PER_S);
+        let bytes_per_s = (due_bytes / time_s)
+            .max(ERASURE_BYTES_PER_S_MIN)
+            .clamp(self.cleaner.due_bytes_per_s, LOW_SPACE_BYTES_PER_S);
         self.cleaner.due_bytes_per_s = if due.is_empty() { 0 } else { bytes_per_s };
         self.cleaner.overdue.retain(|segment| due.contains(segment));
         self.cleaner.due = due;
@@ -96,3 +98,5 @@ pub(super) fn replace_trimmed_records(frames: &mut Vec<(FrameHeader, Bytes)>, re
 
 /// The due segments are cleaned at a rate that finishes them in the erasure margin divided by this.
 const ERASURE_SPEEDUP: u32 = 16;
+/// The lowest such rate. It disturbs no append, and spares a small log hours of waiting.
+const ERASURE_BYTES_PER_S_MIN: u64 = 64 << 10;
