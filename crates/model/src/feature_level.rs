@@ -53,6 +53,8 @@ pub enum Feature {
     LostAndFound,
     /// The files that identify a node or a drive have a second copy, and a shard records its end when it stops.
     SecondCopies,
+    /// A stream's row states which records a recovery has replaced in the tier, so that reads avoid their local copies.
+    ReplacedRecords,
 }
 
 /// The feature levels that a node stores in its data directory. They differ only during a finalization.
@@ -102,7 +104,7 @@ impl FeatureLevel {
 
 impl Feature {
     /// All features above [`FeatureLevel::BASE`].
-    pub const ALL: [Self; 16] = [
+    pub const ALL: [Self; 17] = [
         Self::SkipTimes,
         Self::UploadPositions,
         Self::CatalogDeltas,
@@ -119,6 +121,7 @@ impl Feature {
         Self::ExactErasure,
         Self::LostAndFound,
         Self::SecondCopies,
+        Self::ReplacedRecords,
     ];
 
     /// Returns the first level that has the feature.
@@ -138,6 +141,7 @@ impl Feature {
             | Self::RecoveryPointObjects
             | Self::ChunkReports
             | Self::ExactErasure
+            | Self::ReplacedRecords
             | Self::RetentionForEver => FeatureLevel(5),
         }
     }
@@ -167,6 +171,7 @@ impl Feature {
             Self::ExclusiveLeases => "the refusal of appends without a fencing token while a lease is held",
             Self::KeyChecks => "the check that a new encrypted stream has one key, with its option allow_multiple_keys",
             Self::SecondCopies => "second copies of the files that identify a node, from which a start repairs them",
+            Self::ReplacedRecords => "a recovery after which the deleted keys of compacted streams stay deleted",
             Self::PieceKindChecksums => "a more complete checksum in the checkpoints on the local disks",
             Self::RetentionForEver => {
                 "an INFINITE RETENTION instead of 7 days for new basins and topics and for Kafka's offsets, unless \

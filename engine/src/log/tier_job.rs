@@ -338,6 +338,13 @@ pub enum AdoptedChange {
         /// The first sequence number that remains.
         up_to: u64,
     },
+    /// Makes reads avoid the local copies of records that a newer base has replaced in the tier.
+    PreferTier {
+        /// The stream that stores the records: a compacted stream, or a part of its base.
+        stream: StreamId,
+        /// The sequence number after the last replaced record.
+        up_to: u64,
+    },
     /// Deletes a stream, because the lost history has deleted it.
     DeleteStream(StreamId, StreamName),
     /// The same for a basin.

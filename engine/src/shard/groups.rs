@@ -206,6 +206,7 @@ impl Group {
             }
             ControlOp::TrimStream { up_to, .. } => self.trim_with(id, &mut change, |stream| stream.trim(*up_to)),
             ControlOp::MarkLost { ranges, .. } => change.lost = self.mark_lost(id, ranges),
+            ControlOp::PreferTier { up_to, .. } => self.prefer_tier(id, *up_to),
             ControlOp::SwitchBase { link, .. } => self.trim_with(id, &mut change, |stream| stream.switch_base(link)),
             ControlOp::PutLease { held, generation, .. } => self.grant_lease(id, held, *generation),
             ControlOp::SetLease { lease, .. } => self.set_lease(id, lease.clone()),
@@ -585,6 +586,7 @@ impl Groups {
             | ControlOp::PurgeStream { id }
             | ControlOp::TrimStream { id, .. }
             | ControlOp::MarkLost { id, .. }
+            | ControlOp::PreferTier { id, .. }
             | ControlOp::CreateBase(NewBase { id, .. })
             | ControlOp::SwitchBase { id, .. }
             | ControlOp::SetLease { id, .. }

@@ -8,6 +8,7 @@ mod base;
 pub(crate) mod disk;
 mod lost;
 mod removals;
+mod replaced;
 pub(crate) mod reply;
 mod scan;
 pub(crate) mod search;

@@ -5,7 +5,7 @@
 //!        | tail seq_num u64 | tail timestamp u64 | trim point u64 | fencing token bytes (empty: none) | written_s u32
 //!        | [c8 count u8 | (start u64 | end u64 | skipped u64)*] | [d0 skip times bytes] | [d8 lost ranges]
 //!        | [c0 count u16 | (consumer u64 | position u64 | generation u32 | since_s u32)*]
-//!        | [90 or 98 base link] | [88 producers bytes] | [80 lease] | [a8 writers] | [e0 key rule]
+//!        | [90 or 98 base link] | [88 producers bytes] | [80 lease] | [a8 writers] | [e0 key rule] | [e8 replaced end u64]
 //!        | [a0 original id u64] | [b8 holder u32] | cipher u8 | config | entries u32 | entry*
 //!        | has cold u8 (0 or 1) | [cold]
 //! entry  first_seq_num u64 | first_timestamp u64 | lsn u64 | span_bytes u32 | last_arrived_s u32 | metered_bytes u32
@@ -74,6 +74,9 @@ fn put_row_with(w: &mut Writer, stream: &Stream, index: &StreamIndex, level: Fea
     if stream.key_rule() != KeyRule::Any {
         put_key_rule(w.u8(HAS_KEY_RULE), stream.key_rule());
     }
+    if stream.replaced_end > 0 {
+        w.u8(HAS_REPLACED).u64(stream.replaced_end);
+    }
     put_original_id(w, stream.stream_cipher().and_then(|cipher| cipher.original_id));
     put_holder(w, stream.holder);
     put_cipher(w, planted!(stream.cipher, CipherNotInCheckpoint => None));
@@ -138,6 +141,11 @@ pub(crate) fn get_row(r: &mut Reader<'_>) -> Result<Stream, Malformed> {
         r.u8()?;
         key_rule = get_key_rule(r)?;
     }
+    let mut replaced_end = 0;
+    if r.rest().first() == Some(&HAS_REPLACED) {
+        r.u8()?;
+        replaced_end = r.u64()?;
+    }
     let original_id = get_original_id(r)?;
     let holder = get_holder(r)?;
     let cipher = get_cipher(r)?;
@@ -170,6 +178,7 @@ pub(crate) fn get_row(r: &mut Reader<'_>) -> Result<Stream, Malformed> {
     stream.cipher = cipher;
     stream.tail = tail;
     stream.trim_point = trim_point;
+    stream.replaced_end = replaced_end;
     stream.skipped = skipped;
     stream.lost = lost;
     stream.token = token;
@@ -239,6 +248,8 @@ const HAS_LEASE: u8 = 0x80;
 const HAS_WRITERS: u8 = 0xa8;
 /// The marker byte that precedes the key rule, at the position of the cipher. Only level 5 creates any.
 const HAS_KEY_RULE: u8 = 0xe0;
+/// The marker byte that precedes the end of the replaced records, at the position of the cipher. It needs level 5.
+const HAS_REPLACED: u8 = 0xe8;
 
 /// Encodes and decodes a stream's row.
 #[cfg(test)]

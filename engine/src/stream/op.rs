@@ -107,6 +107,13 @@ pub enum ControlOp {
         /// The records, in order.
         ranges: Vec<LostRange>,
     },
+    /// Makes reads prefer the tier for the first records of a stream, because a recovery has replaced them there.
+    PreferTier {
+        /// The stream that stores the records: a compacted stream, or a part of its base.
+        id: StreamId,
+        /// The sequence number after the last replaced record.
+        up_to: u64,
+    },
     /// Creates a part of a base, to which a compaction pass appends the surviving records.
     CreateBase(NewBase),
     /// Links a stream to new parts of its base, and drops the records that they replace.
@@ -208,6 +215,7 @@ impl ControlOp {
             | Self::PurgeStream { id }
             | Self::TrimStream { id, .. }
             | Self::MarkLost { id, .. }
+            | Self::PreferTier { id, .. }
             | Self::CreateBase(NewBase { id, .. })
             | Self::SwitchBase { id, .. }
             | Self::SetLease { id, .. }
@@ -243,6 +251,7 @@ impl ControlOp {
             Self::CreateStream { .. }
             | Self::ConfigureStream { .. }
             | Self::MarkLost { .. }
+            | Self::PreferTier { .. }
             | Self::CreateBase(_)
             | Self::PutLease { .. }
             | Self::SetLease { .. }
@@ -319,6 +328,9 @@ impl ControlOp {
                 w.u8(85).u64(id.0).bytes(name.as_ref().map_or("", StreamName::as_str).as_bytes());
             }
             Self::MarkLost { id, ranges } => put_lost(w.u8(70).u64(id.0), ranges),
+            Self::PreferTier { id, up_to } => {
+                w.u8(82).u64(id.0).u64(*up_to);
+            }
             Self::CreateBase(new) => new.encode(w.u8(30)),
             Self::SwitchBase { id, link } => link.encode(w.u8(if link.is_divided() { 32 } else { 31 }).u64(id.0)),
             Self::ChangeRows(changes) => put_row_changes(w.u8(20), changes),
@@ -382,6 +394,7 @@ impl ControlOp {
             60 => Self::ChangeLineage(LineageOp::decode(&mut r)?),
             80 => Self::SetLease { id: StreamId(r.u64()?), lease: Lease::decode(&mut r)? },
             81 => Self::SetKeyRule { id: StreamId(r.u64()?), rule: get_key_rule(&mut r)? },
+            82 => Self::PreferTier { id: StreamId(r.u64()?), up_to: r.u64()? },
             85 => {
                 let id = StreamId(r.u64()?);
                 let name = Some(r.str()?).filter(|name| !name.is_empty()).map(StreamName::try_from);
@@ -613,6 +626,7 @@ mod tests {
                 link: BaseLink { parts: largest_link().parts.split_off(47), unfinished: None, ..largest_link() }.into(),
             },
             ControlOp::TrimStream { id, up_to: 12 },
+            ControlOp::PreferTier { id, up_to: 13 },
             ControlOp::MarkLost {
                 id,
                 ranges: vec![LostRange { seq_nums: 3..5, timestamp: 6, arrived_s: 7, aborted: None }],

@@ -58,6 +58,9 @@ pub struct Stream {
     /// Records below this sequence number have been trimmed, or have moved to the base. Clients see
     /// [`Stream::first_seq_num`] instead.
     pub trim_point: u64,
+    /// A recovery has replaced the records below this sequence number in the tier, or it is 0. Their local copies may
+    /// have values whose tombstones are gone, so reads prefer the tier.
+    pub replaced_end: u64,
     /// The sequence numbers that were skipped. A base has none, because the row of its owner lists them.
     pub skipped: SkippedRanges,
     /// The records that were marked as lost. A base has none, because the row of its owner lists them.
@@ -120,6 +123,7 @@ impl Stream {
             index: StreamIndex::default(),
             tail: Position::ZERO,
             trim_point: 0,
+            replaced_end: 0,
             skipped: SkippedRanges::default(),
             lost: LostRanges::default(),
             token: None,
@@ -165,12 +169,13 @@ impl Stream {
         }
     }
 
-    /// Returns the lowest feature level whose rows can hold the stream's key rule and lease.
+    /// Returns the lowest feature level whose rows can hold the stream's key rule, lease and replaced records.
     pub(crate) fn required_level(&self) -> FeatureLevel {
         let level_if = |is_used: bool, feature: Feature| if is_used { feature.level() } else { FeatureLevel::BASE };
         let has_expired = self.lease.as_ref().is_some_and(|lease| lease.has_expired);
         level_if(has_expired, Feature::ExclusiveLeases)
             .max(level_if(self.key_rule() != KeyRule::Any, Feature::KeyChecks))
+            .max(level_if(self.replaced_end > 0, Feature::ReplacedRecords))
     }
 
     /// Returns whether the stream has no readable records.
@@ -469,4 +474,4 @@ const SIZE_CHECK_DELAY_S: u32 = 2;
 /// Seconds from an append to the check of the lease. No lease is shorter.
 const LEASE_CHECK_DELAY_S: u32 = 1;
 
-const _: () = assert!(size_of::<Stream>() <= 248, "a stream takes less than 256 bytes, excluding its name");
+const _: () = assert!(size_of::<Stream>() <= 256, "a stream takes at most 256 bytes, excluding its name");

@@ -72,6 +72,7 @@ fn report_removal(GroupId(raft_group): GroupId, change: &AdoptedChange) {
         AdoptedChange::DeleteTopic(topic) => tracing::warn!(raft_group, topic = %topic.name, "{DELETION}"),
         AdoptedChange::AddChunk(_)
         | AdoptedChange::RemoveChunk(_)
+        | AdoptedChange::PreferTier { .. }
         | AdoptedChange::Claim(_)
         | AdoptedChange::Basin(_)
         | AdoptedChange::FeatureLevel(_) => {}

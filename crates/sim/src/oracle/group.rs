@@ -379,6 +379,8 @@ impl GroupOracle {
                 self.existing(id, "trimmed")?.expire(up_to, context)
             }
             ControlOp::MarkLost { id, .. } => self.existing(id, "marked").map(drop),
+            // The operation only selects the copy that a read uses, and the reads are checked.
+            ControlOp::PreferTier { .. } => Ok(()),
             ControlOp::PutLease { id, held, generation } => self.put_lease(id, held, generation, context, attempts),
             ControlOp::SetLease { id, lease } => {
                 let stream = self.existing(id, "leased")?;

@@ -145,6 +145,8 @@ fn add_bases(mut group: GroupRow, rows: Vec<Stream>) -> (GroupRow, Streams) {
     let mut streams = Streams::new();
     let mut slot = rows.last().map_or(0, |last| slot_of(last.id));
     for mut row in rows {
+        // The backup has the only version of each record.
+        row.replaced_end = 0;
         let mut first_seq_num = row.first_seq_num();
         for part in row.base.iter_mut().flat_map(|link| &mut link.parts) {
             group.generation = group.generation.saturating_add(1);

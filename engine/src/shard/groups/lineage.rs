@@ -1,6 +1,6 @@
 //! Applies the changes to a group's lineage, and derives from it what the group's leader may do.
 
-use model::{GroupId, Halt};
+use model::{GroupId, Halt, StreamId};
 
 use crate::format::lineage::LineageOp;
 use crate::log::SegmentNo;
@@ -18,6 +18,14 @@ impl Group {
         } else if let LineageOp::SkipBasinIds(last_id) = op {
             self.applied.metadata.skip_ids(last_id);
         }
+    }
+
+    /// Records that an adoption has replaced the records of a stream below `up_to` in the tier.
+    pub(super) fn prefer_tier(&mut self, id: StreamId, up_to: u64) {
+        let Some(stream) = self.applied.streams.get_mut(id) else { return };
+        stream.replaced_end = stream.replaced_end.max(up_to);
+        let level = stream.required_level();
+        self.applied.streams.require(level);
     }
 
     /// Returns true if the group's leader must compare the tier with its log. The log of a storage class is itself in

@@ -78,7 +78,9 @@ fn scan_entries(
     // Flushed entries may lie between the two.
     let follows = retained.as_ref().is_none_or(|(_, end)| entries.first().is_none_or(|e| e.first_seq_num == *end));
     let following = if follows { &entries[at.min(entries.len())..] } else { &[] };
-    let mut spans = retained.into_iter().flat_map(|(retained, _)| retained).chain(following);
+    // If the tier lacks a replaced record, it may still have those of the next entry.
+    let spans_max = if read.next_seq_num < stream.replaced_end { 1 } else { usize::MAX };
+    let mut spans = retained.into_iter().flat_map(|(retained, _)| retained).chain(following).take(spans_max);
     let Some(entry) = spans.clone().next().filter(|_| read.next_seq_num < stream.tail.seq_num) else {
         return ReadProgress::Done(all_trimmed_reply(stream, read));
     };
@@ -107,7 +109,7 @@ fn scan_entries(
         || read.mode == ReadMode::Holes(Copies::Disk) || (read.to.worker == SNAPSHOT_WORKER && is_tiered());
     let may_be_cached = || *scan_budget > 0 && !is_coalesced() && !skips_cache();
     let memory = || Some(LogSource::Memory(step.log.cache())).filter(|memory| may_be_cached() && memory.contains(from));
-    let Some(source) = disk.or_else(memory) else {
+    let Some(source) = disk.or_else(memory).filter(|_| !read.prefers_tier_in(step, stream)) else {
         read.entry_seq_num = entry.first_seq_num;
         read.resume_at = from;
         return ReadProgress::Fetch(plan_log_read(step.log, spans, from, read));

@@ -9,7 +9,7 @@
 //!   original stays in the bucket until an operator confirms the rewind.
 //! - **In the dropped chunk itself**, if it has not been deleted yet.
 //! - **In a newer base**, after key compaction. Its records are copied into the group's streams, where they also
-//!   replace all earlier records.
+//!   replace all earlier records. Reads then prefer the tier to the local copies of those.
 //! - **Nowhere**, because it was trimmed, or its stream was deleted. The group repeats that much of the trim.
 //!
 //! A survivor also repeats the deletions of streams, basins and topics that the catalog records.

@@ -62,6 +62,7 @@ impl FormatReport {
             Feature::ExclusiveLeases => stream.lease.as_ref().is_some_and(|lease| lease.has_expired),
             Feature::KeyChecks => stream.key_rule() != KeyRule::Any,
             Feature::LostRecords => !stream.lost.ranges().is_empty(),
+            Feature::ReplacedRecords => stream.replaced_end > 0,
             Feature::UploadPositions
             | Feature::LocalErasure
             | Feature::CatalogDeltas

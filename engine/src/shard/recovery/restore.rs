@@ -238,6 +238,8 @@ pub fn restore(
             let AdoptedRows { rows: kept, lost_count: lost, abandoned } = adopt(id, &mut stream, candidates, &losses);
             recent.restore_skips(&mut stream, &kept);
             stream.lost.truncate(stream.tail.seq_num);
+            // The new log has no copies of replaced records, and may assign their sequence numbers again.
+            stream.replaced_end = 0;
             stream.forget_writers(catalog_tail);
             stream.remove_lease_token();
             restore_positions(&mut stream, &consumers, catalog_tail);

@@ -5,7 +5,8 @@
 //! ```
 //!
 //! A read of evicted records starts with the tier, and then tries the other replicas, which may still have them. A read
-//! for another replica never queries further replicas, because the requester does that itself.
+//! of records that a recovery has replaced tries the local copy between the two. A read for another replica never
+//! queries further replicas, because the requester does that itself.
 //!
 //! Each copy that fails is listed, which schedules its repair (`crate::shard::repair`).
 
@@ -91,7 +92,9 @@ impl Dispatcher {
             read.next_seq_num(),
             reason.as_deref().unwrap_or("no replica had an intact copy for their upload"),
         );
-        if let Some(location) = locate_next_record(step, &mut read).filter(|it| it.is_uploaded(step)) {
+        let location = locate_next_record(step, &mut read);
+        let has_skipped_local_copy = location.as_ref().is_some_and(|it| it.local.is_some()) && read.prefers_tier(step);
+        if let Some(location) = location.filter(|it| it.is_uploaded(step)) {
             self.repairs.list(step, location);
         }
         let search = read.search();
@@ -99,6 +102,9 @@ impl Dispatcher {
             search.problem = problem;
         }
         search.has_read_tier = true;
+        if has_skipped_local_copy {
+            return self.run_read(step, read);
+        }
         self.try_next_copy(step, read);
     }
 

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use model::config::ResolvedStreamConfig;
 use model::planted_bugs::planted;
-use model::{BasinId, BasinInfo, FeatureLevel, GroupId, Position, StreamId};
+use model::{BasinId, BasinInfo, Feature, FeatureLevel, GroupId, Position, StreamId};
 use registry::store::RowKind;
 use registry::{Time, Topic, TopicChange};
 
@@ -266,6 +266,12 @@ fn stage_change(step: &mut Step<'_>, slot: GroupSlot, rewind: Rewind, change: &A
             if step.groups[slot].view(*stream).is_some_and(|view| view.status() == PendingStatus::Active) {
                 step.stage_control(slot, ControlOp::TrimStream { id: *stream, up_to: *up_to }, None);
                 step.stage_control(slot, ControlOp::ChangeLineage(LineageOp::NoteTrim(*stream)), None);
+            }
+        }
+        AdoptedChange::PreferTier { stream, up_to } => {
+            let is_active = step.groups[slot].view(*stream).is_some_and(|view| view.status() == PendingStatus::Active);
+            if is_active && step.cx.feature_level.enables(Feature::ReplacedRecords) {
+                step.stage_control(slot, ControlOp::PreferTier { id: *stream, up_to: *up_to }, None);
             }
         }
         AdoptedChange::DeleteStream(id, _) => {

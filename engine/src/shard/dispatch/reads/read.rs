@@ -144,7 +144,7 @@ impl Dispatcher {
         {
             return;
         }
-        if step.cx.config.has_tier && !step.log.has_frames_at(ranges[0].start) {
+        if step.cx.config.has_tier && (!step.log.has_frames_at(ranges[0].start) || read.prefers_tier(step)) {
             return self.read_tier(step, read);
         }
         self.reader.read_log(step, read, ranges);

@@ -44,6 +44,8 @@ struct ReplacedRange {
     seq_nums: Range<u64>,
     /// True if the records may be aborted, so that they must be dropped even if the base is unreadable.
     is_required: bool,
+    /// True if the base has all records that the owner needs from it.
+    is_complete: bool,
 }
 
 /// The streams of the newest catalog.
@@ -100,6 +102,11 @@ where
         // The trims precede the bases, because a later leader finds them only while the holes remain.
         changes.extend(self.job.streams.iter().filter_map(|stream| self.trim_of(stream, &streams)));
         changes.extend(bases.into_iter().map(AdoptedChange::AddChunk));
+        // After an abandonment, the local records are those of the history that the operator has chosen.
+        if self.job.rewind.kept.is_some() {
+            let complete = replaced.iter().filter(|range| range.is_complete);
+            changes.extend(complete.map(|it| AdoptedChange::PreferTier { stream: it.id, up_to: it.seq_nums.end }));
+        }
         // The dropped chunks go last, because a later leader searches only while one of them is listed.
         changes.extend(dropped.iter().filter_map(removal));
         Ok(changes)
@@ -200,7 +207,8 @@ where
             let incomplete: BTreeSet<_> = replaced.iter().filter(is_incomplete).map(|range| range.owner).collect();
             // A stream whose newer base is partly unreadable keeps the records that it has.
             let ranges_count = replaced.len();
-            replaced.retain(|range| range.is_required || !incomplete.contains(&range.owner));
+            replaced.iter_mut().for_each(|range| range.is_complete &= !incomplete.contains(&range.owner));
+            replaced.retain(|range| range.is_required || range.is_complete);
             if replaced.len() == ranges_count {
                 return Ok((copies, replaced));
             }
@@ -225,6 +233,7 @@ where
             id,
             seq_nums,
             is_required: id == stream.id && stream.has_aborted_pages,
+            is_complete: true,
         });
         ranges.collect()
     }

@@ -1,20 +1,26 @@
 //! The recovery of a survivor whose chunks the lost replicas have merged, compacted or trimmed away.
 
 use model::config::BasinConfig;
-use model::{Holder, NodeId};
+use model::{FeatureLevel, Holder, NodeId};
 use replication::control::{Recovery, ReplicaCommand};
 use replication::membership::MemberId;
 
 use super::*;
+use crate::event::Event;
 use crate::format::catalog;
 use crate::format::checkpoint::next_piece;
 use crate::format::codec::Reader;
 use crate::shard::ShardConfig;
 use crate::shard::test_harness::{MemoryDisk, basin, membership};
 use crate::shard::tests::tier::tiered;
+use crate::stream::checkpoint_row::round_trip_row;
 
 fn start(disk: MemoryDisk) -> Rig {
-    Rig::recover_with(ShardConfig { membership: membership(1, 1), ..tiered() }, disk).unwrap().0
+    start_at(FeatureLevel::LATEST, disk)
+}
+
+fn start_at(feature_level: FeatureLevel, disk: MemoryDisk) -> Rig {
+    Rig::recover_with(ShardConfig { feature_level, membership: membership(1, 1), ..tiered() }, disk).unwrap().0
 }
 
 fn new_leader() -> Rig {
@@ -22,7 +28,11 @@ fn new_leader() -> Rig {
 }
 
 fn leader_without_streams() -> Rig {
-    let mut rig = start(MemoryDisk::default());
+    leader_at(FeatureLevel::LATEST)
+}
+
+fn leader_at(level: FeatureLevel) -> Rig {
+    let mut rig = start_at(level, MemoryDisk::default());
     rig.request(Op::CreateBasin {
         basin: basin(),
         config: BasinConfig::default(),
@@ -43,12 +53,13 @@ fn append_chunks(rig: &mut Rig, keys: &str, value: &str) {
 /// Returns a replica that has stopped now, and finds the bucket as `leader` has left it after `continue_alone`.
 fn survivor_of(mut leader: Rig, continue_alone: impl FnOnce(&mut Rig)) -> Rig {
     let group = target("s").group;
-    let mut survivor = start(leader.disk.clone());
+    let level = leader.shard.cx.feature_level;
+    let mut survivor = start_at(level, leader.disk.clone());
     // The rig keeps one catalog, so the survivor must write its first one before it gets the leader's.
     survivor.advance_time(500);
     // A start begins a term, and the lost history must have a later one than the survivor.
     for _ in 0..2 {
-        leader = start(leader.disk);
+        leader = start_at(level, leader.disk);
         leader.advance_time(500);
     }
     continue_alone(&mut leader);
@@ -173,6 +184,95 @@ fn a_deleted_key_does_not_return_if_only_the_chunk_of_its_old_value_is_left() {
         force(&mut survivor);
         assert_eq!(continue_and_read(survivor), ["0 old", "3 old", "4 new"]);
     }
+}
+
+/// Returns a survivor whose disk has the old value (1) of a key in a base, and has evicted its tombstone (2). The lost
+/// history has dropped both, and has deleted their chunks.
+fn survivor_with_a_local_old_value(level: FeatureLevel) -> Rig {
+    let mut leader = compacted(leader_at(level), CompactionConfig { tombstone_retention_ms: 1, ..eager() });
+    append_chunks(&mut leader, "a deleted", "old");
+    // The pass has chosen its records before the tombstone arrives, and writes them long after it.
+    let mut compactor = new_compactor(1 << 20);
+    assert!(step(&mut leader, &mut compactor));
+    append(&mut leader, &[("deleted", None), ("b", Some("old"))]);
+    evict(&mut leader);
+    while step(&mut leader, &mut compactor) && compactor.take_report().is_none() {}
+    leader.advance_time(20_000);
+    assert_eq!(numbers(&mut leader), [0, 1, 2, 3]);
+    survivor_of(leader, |leader| {
+        for key in ["c", "d"] {
+            append_chunks(leader, key, "lost");
+            compact(leader);
+            leader.advance_time(20_000);
+        }
+    })
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_deleted_key_does_not_return_from_a_base_on_the_survivors_disk() {
+    let mut survivor = survivor_with_a_local_old_value(FeatureLevel::LATEST);
+    force(&mut survivor);
+    assert_eq!(numbers(&mut survivor), [0, 3]);
+    assert_eq!(read_from(&mut survivor, ReadStart::Timestamp(0)), read_from(&mut survivor, ReadStart::SeqNum(0)));
+
+    let streams = &survivor.shard.groups[survivor.slot(target("s").group.0)].applied.streams;
+    let stored_ends: Vec<_> = streams.streams_from_slot(0).map(|(_, it)| round_trip_row(it).replaced_end).collect();
+    assert!(stored_ends.contains(&2), "{stored_ends:?}");
+    let mut restarted = start(survivor.disk.clone());
+    restarted.advance_time(5_000);
+    assert_eq!(numbers(&mut restarted), [0, 3]);
+
+    assert!(compact(&mut survivor) > 0);
+    survivor.advance_time(20_000);
+    assert_eq!(numbers(&mut survivor), [0, 3]);
+    assert_eq!(continue_and_read(survivor), ["0 old", "3 old", "4 new"]);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_recovery_below_level_5_writes_no_new_format_and_serves_the_old_value() {
+    let mut survivor = survivor_with_a_local_old_value(FeatureLevel::PREVIOUS);
+    force(&mut survivor);
+    assert_eq!(numbers(&mut survivor), [0, 1, 3]);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_deleted_key_does_not_return_after_a_crash_at_any_write_of_the_recovery() {
+    let mut survivor = survivor_with_a_local_old_value(FeatureLevel::LATEST);
+    let slot = survivor.slot(target("s").group.0);
+    survivor.is_tier_down = true;
+    force(&mut survivor);
+    survivor.is_tier_down = false;
+    let mut crashes_count = 0;
+    for _ in 0..200 {
+        survivor.now.mono_us += 50_000;
+        survivor.now.wall_ms += 50;
+        survivor.step(Event::Timer);
+        survivor.step(Event::BurstEnd);
+        while !survivor.writes.is_empty() {
+            survivor.complete_write(0);
+            let mut restarted = start(survivor.disk.clone());
+            restarted.advance_time(5_000);
+            assert_eq!(numbers(&mut restarted), [0, 3], "crash {crashes_count}");
+            crashes_count += 1;
+        }
+    }
+    assert!(survivor.shard.groups[slot].applied.lineage.rewind.is_none() && crashes_count > 2, "{crashes_count}");
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_local_copy_of_a_replaced_record_is_read_if_the_tier_has_lost_it() {
+    let mut survivor = survivor_with_a_local_old_value(FeatureLevel::LATEST);
+    force(&mut survivor);
+    let chunks: Vec<_> = survivor.disk.tier.objects().map(|(group, id, _)| (group, id)).collect();
+    for (group, id) in chunks {
+        survivor.disk.tier.delete(group, id);
+    }
+    let reply = survivor.read("s", ReadStart::SeqNum(0));
+    assert!(matches!(&reply, Reply::Read(read) if !read.is_empty()), "{reply:?}");
 }
 
 #[test]

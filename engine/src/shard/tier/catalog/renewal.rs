@@ -92,6 +92,7 @@ pub(super) fn removes_name(op: &ControlOp) -> bool {
         | ControlOp::DeleteStream { .. }
         | ControlOp::TrimStream { .. }
         | ControlOp::MarkLost { .. }
+        | ControlOp::PreferTier { .. }
         | ControlOp::CreateBase(_)
         | ControlOp::SwitchBase { .. }
         | ControlOp::PutLease { .. }
