@@ -97,7 +97,7 @@ use crate::shard::repair::inspector::Inspector;
 use crate::shard::repair::loss::VerifiedLoss;
 use crate::shard::repair::salvage::Salvages;
 use crate::shard::repair::scrubber::Scrubber;
-pub use crate::shard::repair::{CorruptRange, RepairState, merged};
+pub use crate::shard::repair::{CorruptRange, FoundIn, RepairState, merged};
 use crate::shard::replica_changes::ReplicaChanges;
 pub use crate::shard::skipped_deletion::SkippedDeletion;
 pub use crate::shard::stats::{GroupsStatus, ScrubStatus, ShardStats};

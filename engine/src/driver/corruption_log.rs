@@ -1,11 +1,13 @@
-//! The log lines for corrupt records, their repair and the scrubber's passes.
+//! The log lines for corrupt records and index tables, their repair and the scrubber's passes.
 
 use std::collections::HashMap;
 use std::sync::PoisonError;
 
+use table::TableId;
+
 use super::context::ShardContext;
 use crate::log::SegmentNo;
-use crate::shard::{CorruptRange, RepairState, ScrubStatus};
+use crate::shard::{CorruptRange, FoundIn, RepairState, ScrubStatus};
 
 /// Publishes the corrupt ranges of a shard, and logs those that are new or have changed.
 pub(super) fn publish_corrupt_ranges(context: &ShardContext, ranges: Vec<CorruptRange>) {
@@ -38,6 +40,17 @@ pub(super) fn log_scrub_progress(context: &ShardContext, before: ScrubStatus, st
     }
 }
 
+/// Logs the index tables that have become corrupt, and those that no longer are.
+pub(super) fn log_corrupt_tables(context: &ShardContext, before: &[TableId], corrupt: &[TableId]) {
+    let shard = context.shard.0;
+    for table in corrupt.iter().filter(|table| !before.contains(table)) {
+        tracing::error!(shard, file = table_name(*table), "found a corrupt index table; it will be rebuilt");
+    }
+    for table in before.iter().filter(|table| !corrupt.contains(table)) {
+        tracing::info!(shard, file = table_name(*table), "repaired a corrupt index table");
+    }
+}
+
 fn log_change(context: &ShardContext, before: Option<&CorruptRange>, range: &CorruptRange) {
     let shard = context.shard.0;
     let basin = context.shared.basins.get_by_id(range.basin);
@@ -45,9 +58,15 @@ fn log_change(context: &ShardContext, before: Option<&CorruptRange>, range: &Cor
     let stream = range.stream.as_str();
     let first_seq_num = range.seq_nums.start;
     let last_seq_num = range.seq_nums.end - 1;
-    if before.is_none_or(|before| before.state == RepairState::Repaired) {
-        let file = range.segment.map_or_else(|| "(tier or index)".to_owned(), file_name);
-        tracing::error!(shard, basin, stream, first_seq_num, last_seq_num, file, "found corrupt records");
+    if before.is_none_or(|before| before.state == RepairState::Repaired || before.found_in != range.found_in) {
+        let (copy, segment) = match range.found_in {
+            FoundIn::Disk => ("disk", range.segment),
+            FoundIn::Tier => ("tier", None),
+            FoundIn::Index => ("index", None),
+            FoundIn::Unknown => ("unknown", range.segment),
+        };
+        let file = segment.map(file_name);
+        tracing::error!(shard, basin, stream, first_seq_num, last_seq_num, copy, file, "found corrupt records");
     }
     match range.state {
         RepairState::Pending | RepairState::InTier => {}
@@ -77,4 +96,8 @@ fn log_change(context: &ShardContext, before: Option<&CorruptRange>, range: &Cor
 
 fn file_name(segment: SegmentNo) -> String {
     format!("{:016x}.seg", segment.0)
+}
+
+fn table_name(table: TableId) -> String {
+    format!("{:016x}.tbl", table.0)
 }

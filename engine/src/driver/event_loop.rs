@@ -12,10 +12,11 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use model::planted_bugs::planted;
 use model::{FeatureLevel, GroupId, Halt, NodeId, ShardId};
+use table::TableId;
 
 use super::clock::Stopwatch;
 use super::context::ShardContext;
-use super::corruption_log::{log_scrub_progress, publish_corrupt_ranges};
+use super::corruption_log::{log_corrupt_tables, log_scrub_progress, publish_corrupt_ranges};
 use super::counter_log::CounterLog;
 use super::doorbell::IndexSet;
 use super::eviction_log::log_eviction;
@@ -104,6 +105,8 @@ pub(super) struct EventLoop<M, D> {
     stats_published_us: u64,
     /// The last published value of [`ShardStats::scrub_state_version`].
     scrub_state_version: u64,
+    /// The index tables that have been logged as corrupt, and not yet as repaired.
+    corrupt_tables: Vec<TableId>,
     /// True if nothing has happened since the statistics were last published.
     are_stats_current: bool,
     /// The usage at the last renewal of the allowance, or `None` if the allowance is outdated.
@@ -175,6 +178,7 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
             delivered_level: FeatureLevel::BASE,
             stats_published_us: 0,
             scrub_state_version: 0,
+            corrupt_tables: Vec::new(),
             are_stats_current: false,
             renewed_usage: None,
             replicas_published_us: 0,
@@ -325,6 +329,8 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
             tracing::info!(shard = self.context.shard.0, ?conditions, ?previous, "health conditions changed");
         }
         self.counter_log.report(self.context.shard, &stats, now_us);
+        let logged_tables = std::mem::replace(&mut self.corrupt_tables, self.machine.corrupt_tables());
+        log_corrupt_tables(&self.context, &logged_tables, &self.corrupt_tables);
         self.publish_scrub_state(&stats);
         self.context.published_stats().publish(stats, drained);
         if self.context.shared.peers.is_some() {

@@ -3,6 +3,7 @@
 use std::fmt::Debug;
 
 use replication::control::ShardReplicas;
+use table::TableId;
 
 use crate::allowances::ShardUsage;
 use crate::event::{Effects, Event, Now};
@@ -32,6 +33,10 @@ pub(super) trait StateMachine: Debug {
     }
     /// See [`Shard::corrupt_ranges`].
     fn corrupt_ranges(&self) -> Vec<CorruptRange> {
+        Vec::new()
+    }
+    /// See [`Shard::corrupt_tables`].
+    fn corrupt_tables(&self) -> Vec<TableId> {
         Vec::new()
     }
     /// See [`Shard::scrub_state`].
@@ -87,6 +92,10 @@ impl StateMachine for Shard {
 
     fn corrupt_ranges(&self) -> Vec<CorruptRange> {
         Self::corrupt_ranges(self)
+    }
+
+    fn corrupt_tables(&self) -> Vec<TableId> {
+        Self::corrupt_tables(self)
     }
 
     fn scrub_state(&self) -> Vec<u8> {

@@ -53,10 +53,25 @@ pub struct CorruptRange {
     pub seq_nums: Range<u64>,
     /// The segment that holds them, or `None` if they are only in the tier.
     pub segment: Option<SegmentNo>,
+    /// The copy in which the corruption was found.
+    pub found_in: FoundIn,
     /// The progress of the repair.
     pub state: RepairState,
     /// Exactly the records of which the latest attempt has found no intact copy.
     pub holes: Vec<Range<u64>>,
+}
+
+/// The copy in which a [`CorruptRange`] was found. The other copies may be intact.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FoundIn {
+    /// A segment of the local log.
+    Disk,
+    /// The tier.
+    Tier,
+    /// An index table, which has lost the rows of the records.
+    Index,
+    /// The range was found before the last start, and the saved list does not name the copy.
+    Unknown,
 }
 
 /// The progress of the repair of a [`CorruptRange`].
@@ -111,6 +126,7 @@ pub(crate) struct Repairs {
 struct ListedRange {
     id: u64,
     location: RecordLocation,
+    found_in: FoundIn,
     state: RepairState,
     holes: Vec<Range<u64>>,
     /// See [`AttemptResult::is_tier_settled`].
@@ -199,7 +215,7 @@ impl Repairs {
     }
 
     pub(crate) fn describe(&self, groups: &Groups) -> Vec<CorruptRange> {
-        let describe = |ListedRange { location, state, holes, .. }: &ListedRange| {
+        let describe = |ListedRange { location, found_in, state, holes, .. }: &ListedRange| {
             let RecordSpan { group, stream, seq_nums } = location.records.clone();
             let owner = groups.owner_of(group, groups.applied_stream(group, stream)?);
             let segment = location.local.map(|local| local.segment);
@@ -209,6 +225,7 @@ impl Repairs {
                 stream: owner.name.clone(),
                 seq_nums,
                 segment,
+                found_in: *found_in,
                 state: *state,
                 holes,
             })
@@ -216,8 +233,17 @@ impl Repairs {
         self.ranges.iter().filter_map(describe).collect()
     }
 
-    /// Adds a range, unless it is listed.
+    /// Adds a range that is corrupt in the local log, unless it is listed.
     pub(crate) fn list(&mut self, step: &Step<'_>, found: RecordLocation) {
+        self.list_found_in(step, found, FoundIn::Disk);
+    }
+
+    /// Adds a range that is corrupt or missing in the tier, unless it is listed.
+    pub(crate) fn list_in_tier(&mut self, step: &Step<'_>, found: RecordLocation) {
+        self.list_found_in(step, found, FoundIn::Tier);
+    }
+
+    fn list_found_in(&mut self, step: &Step<'_>, found: RecordLocation, found_in: FoundIn) {
         // A hole in the tier can span several segments, and each is kept only for a range of its own.
         let is_same = |listed: &ListedRange| {
             listed.location.records.overlaps(&found.records)
@@ -228,6 +254,11 @@ impl Repairs {
                 // Erasure relocates a hole with its row.
                 self.ranges[at].location.local = self.ranges[at].location.local.and(found.local);
             }
+            if found_in == FoundIn::Disk && self.ranges[at].found_in == FoundIn::Tier {
+                // Both copies are corrupt, and the operator must learn of the disk too.
+                self.ranges[at].found_in = found_in;
+                self.version += 1;
+            }
             // Reads still use an evicted segment until it is recycled.
             let is_evicted = found.local.is_some() && found.segment_in(step.log).is_none();
             if self.ranges[at].state != RepairState::Repaired || is_evicted {
@@ -235,10 +266,10 @@ impl Repairs {
             }
             self.ranges.remove(at);
         }
-        self.add(found);
+        self.add(found, found_in);
     }
 
-    fn add(&mut self, location: RecordLocation) {
+    fn add(&mut self, location: RecordLocation, found_in: FoundIn) {
         if self.ranges.len() == RANGES_MAX {
             self.ranges.retain(|range| range.state != RepairState::Repaired);
         }
@@ -248,6 +279,7 @@ impl Repairs {
             self.ranges.push(ListedRange {
                 id: self.last_id,
                 location,
+                found_in,
                 state,
                 holes: Vec::new(),
                 is_tier_settled: false,
@@ -459,7 +491,8 @@ impl Repairs {
                 let number = u32::try_from(records.seq_nums.end).map_err(|_| Malformed)?;
                 repairs.report_chunk((records.group, ChunkId { term: records.seq_nums.start, number }));
             } else {
-                repairs.add(RecordLocation { records, local: (local.segment.0 > 0).then_some(local) });
+                let local = (local.segment.0 > 0).then_some(local);
+                repairs.add(RecordLocation { records, local }, FoundIn::Unknown);
             }
         }
         Ok(repairs)

@@ -1,6 +1,7 @@
 //! Reports on a whole shard: statistics, replication status, debug output and invariant checks.
 
 use bytes::Bytes;
+use table::TableId;
 
 use crate::format::codec::{Reader, Writer};
 use crate::log::SegmentNo;
@@ -134,6 +135,12 @@ impl Shard {
         let mut ranges = self.dispatcher.repairs.describe(&self.groups);
         ranges.extend(self.dispatcher.unindexed_ranges(&self.groups));
         ranges
+    }
+
+    /// Returns the index tables that are corrupt and not yet replaced.
+    #[must_use]
+    pub fn corrupt_tables(&self) -> Vec<TableId> {
+        self.dispatcher.indexer.tables().corrupt_ids()
     }
 
     /// Returns the written segments that are neither evicted nor free, for the simulator's oracle.

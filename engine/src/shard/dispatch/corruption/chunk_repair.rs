@@ -84,7 +84,8 @@ impl Dispatcher {
         result: SalvagedPiece,
     ) {
         for seq_nums in self.chunk_pass((records.group, chunk)).on_salvaged(step, result) {
-            self.repairs.list(step, RecordLocation { records: RecordSpan { seq_nums, ..*records }, local: None });
+            let records = RecordSpan { seq_nums, ..*records };
+            self.repairs.list_in_tier(step, RecordLocation { records, local: None });
         }
     }
 

@@ -95,7 +95,7 @@ impl Dispatcher {
         let location = locate_next_record(step, &mut read);
         let has_skipped_local_copy = location.as_ref().is_some_and(|it| it.local.is_some()) && read.prefers_tier(step);
         if let Some(location) = location.filter(|it| it.is_uploaded(step)) {
-            self.repairs.list(step, location);
+            self.repairs.list_in_tier(step, location);
         }
         let search = read.search();
         if !search.is_unindexed {

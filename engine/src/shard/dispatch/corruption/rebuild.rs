@@ -9,7 +9,7 @@ use crate::shard::index::tables::rebuild::{RebuildRequest, cold_bounds};
 use crate::shard::read::search::Copies;
 use crate::shard::read::{PendingRead, SALVAGE_WORKER};
 use crate::shard::repair::salvage::Purpose;
-use crate::shard::repair::{CorruptRange, RecordLocation, RepairState};
+use crate::shard::repair::{CorruptRange, FoundIn, RecordLocation, RepairState};
 use crate::stream::span::RecordSpan;
 
 impl Dispatcher {
@@ -64,6 +64,7 @@ impl Dispatcher {
                 stream: owner.name.clone(),
                 seq_nums: seq_nums.clone(),
                 segment: None,
+                found_in: FoundIn::Index,
                 state: RepairState::Pending,
                 holes: Vec::new(),
             })

@@ -19,6 +19,11 @@ impl Tables {
         self.ids().filter(|id| self.corrupt.contains(id)).count()
     }
 
+    /// Returns the active tables that wait for their rebuild, or for the rewrite of their tail.
+    pub(crate) fn corrupt_ids(&self) -> Vec<TableId> {
+        self.ids().filter(|id| self.corrupt.contains(id) || self.corrupt_tails.contains(id)).collect()
+    }
+
     /// Returns true if a table has failed a read since the last rebuild. It may have been replaced since.
     pub(crate) fn has_corrupt(&self) -> bool {
         !self.corrupt.is_empty()
