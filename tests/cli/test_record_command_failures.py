@@ -89,7 +89,10 @@ def test_server_that_stays_down_leaves_the_records_in_flight_unknown(cli, server
         assert writer.wait(SECONDS_MAX) == 4
         tally, error = json.load(writer.stdout), writer.stderr.read().decode()
     assert tally["acknowledged"] <= 1 and 1 <= tally["unknown"] <= 8
-    assert f"records {tally['acknowledged'] + 1} to {tally['acknowledged'] + tally['unknown']} of the input" in error
+    first = tally["acknowledged"] + 1
+    last = tally["acknowledged"] + tally["unknown"]
+    records = f"record {first}" if first == last else f"records {first} to {last}"
+    assert f"{records} of the input" in error
 
 
 def test_reader_continues_after_a_crash_with_the_records_that_it_missed(cli, server, stream):

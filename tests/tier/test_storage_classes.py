@@ -293,7 +293,7 @@ def test_a_rebuild_loses_only_the_records_without_an_intact_copy(tmp_path):
         rebuilt = finish(spawn(*command))
         assert rebuilt.returncode == 0 and removed.name in rebuilt.stdout and corrupt.name in rebuilt.stdout, rebuilt
         assert f"{holed.name} has next sequence number 3, and is missing 1 record" in rebuilt.stdout
-        assert f"records 1-1 of {flipped.name} were corrupt" in rebuilt.stdout
+        assert f"lost to corruption: record 1 of {flipped.name}" in rebuilt.stdout
         server.start()
         holed, flipped, late = (reopen(stream, server) for stream in (holed, flipped, late))
         assert (bodies(flipped), bodies(late)) == (["before"], ["after"])

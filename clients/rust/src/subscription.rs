@@ -374,8 +374,13 @@ async fn receive(attempts: &Attempts, responses: &mut Streaming<SubscribeRespons
 
 fn fail_on_gap(event: Event) -> Result<Event> {
     let EventKind::Trimmed(range) = &event.kind else { return Ok(event) };
-    let records = format!("records {} to {} of stream `{}`", range.start, range.end.saturating_sub(1), event.stream);
-    let message = format!("{records} were trimmed, have expired or are lost");
+    let first = range.start;
+    let last = range.end.saturating_sub(1);
+    let message = if first == last {
+        format!("record {first} of stream `{}` was trimmed, has expired or is lost", event.stream)
+    } else {
+        format!("records {first} to {last} of stream `{}` were trimmed, have expired or are lost", event.stream)
+    };
     Err(Error::from_code(ErrorCode::RecordsRemoved, Outcome::NoEffect, message))
 }
 

@@ -8,6 +8,11 @@ use serde_json::{Value, json};
 use crate::json_writer::JsonWriter;
 use crate::schema::{self, object};
 
+/// The message of `permission_denied` for a request that the basin of the audit log accepts from no principal.
+pub const AUDIT_LOG_DENIAL: &str = "clients can only read the records of the audit log";
+/// The message of `permission_denied` for a request that the lost-and-found basin accepts from no principal.
+pub const LOST_FOUND_DENIAL: &str = "the streams of this basin can only be listed, read, reconfigured and deleted";
+
 /// Generates `Code` and its metadata from one table. Each doc comment must be a single line, and is also the OpenAPI
 /// description.
 macro_rules! codes {

@@ -82,8 +82,8 @@ pub enum Refusal {
     )]
     DriveOffline { node: NodeId, group: u32 },
     #[error(
-        "no complete replica survives of {groups_count} Raft groups. Start one of the lost nodes, restore a backup, or \
-         confirm that these groups restart empty"
+        "no complete replica survives of {groups_count} of the Raft groups. Start one of the lost nodes, restore a \
+         backup, or confirm that each such group restarts empty"
     )]
     NoSurvivor { groups_count: usize },
     #[error("the cluster does not wait for part {0} of a restore. Start the node with an empty data directory")]

@@ -16,7 +16,7 @@ use anyhow::{anyhow, bail};
 use cli::exit::{EXIT_CORRUPT, EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
 use cli::skip::SkipArgs;
 use commands::output::{self, OutputArgs};
-use engine::driver::pluralize;
+use engine::driver::{name_records, pluralize};
 use engine::shard::RestoredStream;
 use model::lineage::restores_between;
 use model::{FeatureLevel, GroupId};
@@ -224,7 +224,8 @@ async fn confirm_restore(bucket: &Arc<Bucket>, args: &ConfirmArgs) -> anyhow::Re
         bail!("no restored server has written to this tier: start the restored server and check its data first");
     }
     let text = format!(
-        "confirmed the restore of {restored_count} Raft groups: servers now delete the objects that it did not adopt"
+        "confirmed the restore of {}: servers now delete the objects that it did not adopt",
+        pluralize(restored_count as u64, "Raft group")
     );
     Ok(Report::new(json!({ "groups_count": restored_count }), text))
 }
@@ -296,7 +297,7 @@ async fn rebuild_journal(bucket: &Arc<Bucket>, args: &RebuildArgs) -> anyhow::Re
     let mut corrupt_rows = Vec::new();
     for (name, seq_nums) in &corrupt_records {
         let last = seq_nums.end - 1;
-        writeln!(text, "  records {}-{last} of {name} were corrupt, and are lost", seq_nums.start)?;
+        writeln!(text, "  lost to corruption: {} of {name}", name_records(seq_nums.start..=last))?;
         corrupt_rows.push(json!({ "name": name, "first_seq_num": seq_nums.start, "last_seq_num": last }));
     }
     writeln!(text, "{}", args.skip.describe(None))?;

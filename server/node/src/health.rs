@@ -246,7 +246,11 @@ impl Health {
         }
         let unavailable = self.unavailable_classes().into_iter();
         lines.extend(unavailable.map(|class| {
-            format!("storage class {class} is unavailable: appends to its streams fail. Check its buckets")
+            format!(
+                "storage class {class} is unavailable: appends to its streams fail. Check its buckets. If this node's \
+                 log names a corrupt or missing journal object, put that back, or see \
+                 docs/guides/restore.md#rebuild-a-storage-class for `millrace tier rebuild`"
+            )
         }));
         lines.extend(self.unstored_level_condition());
         lines.extend(clock::step_condition());

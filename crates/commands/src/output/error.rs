@@ -5,6 +5,7 @@ use std::io;
 use std::process::ExitCode;
 
 use api::Code;
+use api::status::{AUDIT_LOG_DENIAL, LOST_FOUND_DENIAL};
 use client::{ConfigError, ErrorDetail, ErrorKind};
 
 use super::format::escape;
@@ -99,13 +100,15 @@ fn diagnose(error: &anyhow::Error) -> (u8, Option<&'static str>) {
         Some(HttpError::InvalidRequest(_)) => (EXIT_USAGE, None),
         Some(HttpError::TimedOut) => (EXIT_UNREACHABLE, Some(CHECK_CONNECTION)),
         Some(HttpError::Undecodable(_)) => (EXIT_FAILURE, Some(CHECK_SERVER)),
-        Some(HttpError::Status(response)) => (EXIT_FAILURE, response.code().and_then(|code| code_hint(code.as_str()))),
+        Some(HttpError::Status(response)) => {
+            (EXIT_FAILURE, response.code().and_then(|code| code_hint(code.as_str(), &response.body)))
+        }
     }
 }
 
 fn diagnose_call(error: &client::Error) -> (u8, Option<&'static str>) {
     match error.kind() {
-        ErrorKind::Server => (EXIT_FAILURE, code_hint(error.code().as_str())),
+        ErrorKind::Server => (EXIT_FAILURE, code_hint(error.code().as_str(), error.message())),
         ErrorKind::Connect => (EXIT_UNREACHABLE, Some(connect_hint(error.io_kind()))),
         ErrorKind::Transport | ErrorKind::Timeout => (EXIT_UNREACHABLE, Some(CHECK_CONNECTION)),
         ErrorKind::InvalidResponse => (EXIT_FAILURE, Some(CHECK_SERVER)),
@@ -114,7 +117,11 @@ fn diagnose_call(error: &client::Error) -> (u8, Option<&'static str>) {
     }
 }
 
-fn code_hint(name: &str) -> Option<&'static str> {
+fn code_hint(name: &str, message: &str) -> Option<&'static str> {
+    // No grant permits these requests.
+    if message.contains(AUDIT_LOG_DENIAL) || message.contains(LOST_FOUND_DENIAL) {
+        return None;
+    }
     CODE_HINTS.iter().find(|(code, _)| code.as_str() == name).map(|(_, hint)| *hint)
 }
 
@@ -155,6 +162,14 @@ const CODE_HINTS: &[(Code, &str)] = &[
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_grant_is_suggested_only_if_it_can_help() {
+        let hint = |message| code_hint(Code::PermissionDenied.as_str(), message);
+        assert!(hint("the access token lacks `append`").is_some_and(|hint| hint.contains("grant add")));
+        assert_eq!(hint(LOST_FOUND_DENIAL), None);
+        assert_eq!(hint(AUDIT_LOG_DENIAL), None);
+    }
 
     #[test]
     fn client_knows_every_code_of_the_server() {

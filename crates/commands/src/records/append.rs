@@ -184,11 +184,12 @@ fn report_failure(args: &AppendArgs, tally: &AppendTally, error: anyhow::Error) 
     if *unknown == 0 {
         return error.context(message);
     }
+    let first = acknowledged + 1;
+    let last = acknowledged + unknown;
+    let records = if first == last { format!("record {first}") } else { format!("records {first} to {last}") };
     let hint = format!(
-        "records {} to {} of the input may have been appended, or may still be, and later ones were not; appending \
-         them again can store them twice, unless both commands have --match-seq-num",
-        acknowledged + 1,
-        acknowledged + unknown
+        "{records} of the input may have been appended, or may still be, and later ones were not; appending a record \
+         again can store it twice, unless both commands have --match-seq-num"
     );
     error.context(CommandError::new(message).hint(hint).status(EXIT_UNKNOWN_OUTCOME))
 }

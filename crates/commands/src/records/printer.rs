@@ -49,7 +49,11 @@ impl PrintArgs {
 /// Warns that the records with the sequence numbers from `start` to before `end` no longer exist.
 pub(super) fn warn_of_removal(stream: &str, start: u64, end: u64) {
     let last = end.saturating_sub(1);
-    output::warn(&format!("records {start} to {last} were removed from {stream} before they were read"));
+    if start == last {
+        output::warn(&format!("record {start} was removed from {stream} before it was read"));
+    } else {
+        output::warn(&format!("records {start} to {last} were removed from {stream} before they were read"));
+    }
 }
 
 pub(super) fn is_command(record: &SequencedRecord) -> bool {

@@ -346,6 +346,7 @@ pub(super) const REQUIRED_LEVEL: &str = "required_feature_level";
 const VERSION_MIN: (u32, u32) = (0, 4);
 /// The advice appended to errors about missing or corrupt files.
 pub(super) const RESTORE_HINT: &str = "Acknowledged records may be affected, so nothing was modified. Check that all \
-    volumes of the data directory are mounted, or restore it from a backup (see docs/guides/restore.md). If the \
+    volumes of the data directory are mounted. If the files are lost, replace a cluster node (see \
+    docs/guides/replace-a-node.md), or restore a single server from a backup (see docs/guides/restore.md). If the \
     directory never held data, you can remove it";
 const RANDOM: &str = "/dev/urandom";

@@ -30,14 +30,21 @@ pub(super) async fn verify(bucket: &Arc<Bucket>) -> anyhow::Result<Report> {
             progress.inc_length(bucket.list_chunk_objects(*id).await?.iter().map(|(_, bytes)| bytes).sum());
         }
     }
+    let mut lost_chunks_count = 0;
     for id in groups {
         let group = GroupListing::read(bucket, id).await?;
-        lost += progress.suspend(|| group.report_missing() + group.report_outdated(point.intact()));
+        let missing_count = progress.suspend(|| group.report_missing());
+        // Without a catalog, the missing object is that catalog.
+        if group.catalog.is_some() {
+            lost_chunks_count += missing_count;
+        }
+        lost += missing_count + progress.suspend(|| group.report_outdated(point.intact()));
         lost += group.verify_base_catalog(bucket).await?;
         let read = |(chunk, bytes)| verify_object(Arc::clone(bucket), id, chunk, bytes, progress.clone());
         for (valid, corrupt) in for_each_concurrently(group.objects, CHUNK_READ_CONCURRENCY, read).await?.0 {
             count += valid;
             lost += corrupt;
+            lost_chunks_count += corrupt;
         }
     }
     let failure = match lost {
@@ -45,8 +52,11 @@ pub(super) async fn verify(bucket: &Arc<Bucket>) -> anyhow::Result<Report> {
         1 => Some(anyhow!("1 object is corrupt or missing")),
         _ => Some(anyhow!("{lost} objects are corrupt or missing")),
     };
-    if failure.is_some() {
-        note(REPAIR_HINT);
+    if lost_chunks_count > 0 {
+        note(CHUNK_HINT);
+    }
+    if lost > lost_chunks_count {
+        note(CATALOG_AND_JOURNAL_HINT);
     }
     let json = json!({ "verified_count": count, "corrupt_or_missing_count": lost });
     Ok(Report { json, text: format!("{} verified", pluralize(count as u64, "object")), failure })
@@ -66,7 +76,7 @@ pub(super) async fn verify_adopted(bucket: &Arc<Bucket>, chunks: Vec<(GroupId, C
     progress.finish_and_clear();
     let lost_count: usize = results?.0.iter().map(|(_, lost)| lost).sum();
     if lost_count > 0 {
-        note(REPAIR_HINT);
+        note(CHUNK_HINT);
     }
     ensure!(
         lost_count == 0,
@@ -129,7 +139,10 @@ async fn was_deleted(bucket: &Bucket, group: GroupId, id: ChunkId) -> bool {
     })
 }
 
-const REPAIR_HINT: &str = "if the deployment is running, `millrace cluster scrub --wait` repairs its chunks from the \
-                           disks, and names the records that have no intact copy";
+const CHUNK_HINT: &str = "if the deployment is running, `millrace cluster scrub --wait` repairs its chunks from the \
+                          disks, and names the records that have no intact copy";
+const CATALOG_AND_JOURNAL_HINT: &str = "if the deployment is running, `millrace cluster scrub` writes its catalogs \
+                                        again and repairs its journals. If a journal makes its storage class \
+                                        unavailable, see docs/guides/restore.md#rebuild-a-storage-class";
 /// The number of catalogs that vote on the number of groups.
 const COUNT_VOTES: usize = 3;

@@ -7,6 +7,7 @@ use anyhow::{anyhow, bail};
 use cluster::operator::LeadershipChange;
 use commands::ConnectionArgs;
 use commands::progress;
+use engine::driver::pluralize;
 use engine::event::LeadershipCommand;
 use futures_util::future::join_all;
 use model::{GroupId, NodeId};
@@ -112,8 +113,9 @@ async fn wait_until_drained(client: &mut ControlClient, node: &NodeFacts) -> any
                 ));
             }
         } else if is_late {
+            let groups = pluralize(still_leading, "Raft group");
             bail!(
-                "node {name} still leads {still_leading} Raft groups, because the other nodes are behind or also \
+                "node {name} still leads {groups}, because the other nodes are behind or also \
                  drained (see `millrace cluster status`). The drain continues in the background; cancel it \
                  with --undo"
             );

@@ -172,8 +172,9 @@ impl Findings<'_> {
         match self.survey.contacts.get(&id) {
             Some(Contact::Responded(status)) => {
                 let count = status.non_voting_count;
-                let silent = (count > 0)
-                    .then(|| format!("node {id} is non-voting in {count} Raft groups until it has caught up"));
+                let silent = (count > 0).then(|| {
+                    format!("node {id} is non-voting in {} until it has caught up", format_count(count, "Raft group"))
+                });
                 let outdated = rejection_reason(id, status.feature_level_max, self.survey.highest_level().required);
                 outdated
                     .into_iter()

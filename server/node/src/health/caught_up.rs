@@ -12,6 +12,7 @@ use std::fmt;
 use std::time::Duration;
 
 use api::{ApiError, Code};
+use engine::driver::pluralize;
 use futures_util::future::join_all;
 use model::{GroupId, NodeId};
 use replication::control::Group;
@@ -71,7 +72,10 @@ impl fmt::Display for NotCaughtUp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NotReady(reason) => reason.fmt(f),
-            Self::NonVoting(count) => write!(f, "this node cannot vote in {count} Raft groups until it has caught up"),
+            Self::NonVoting(count) => {
+                write!(f, "this node cannot vote in {} until it has caught up", pluralize(*count, "Raft group"))
+            }
+            Self::Lagging(1) => f.write_str("1 Raft group has a replica that is unreachable or behind"),
             Self::Lagging(count) => write!(f, "{count} Raft groups have a replica that is unreachable or behind"),
         }
     }

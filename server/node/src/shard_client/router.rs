@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, RwLockReadGuard};
 
+use api::status::{AUDIT_LOG_DENIAL, LOST_FOUND_DENIAL};
 use api::{ApiError, Code};
 use engine::driver::{BasinDirectory, ClusterDirectory, Leaders};
 use engine::event::{BasinInfo, CipherSpec, Op, StreamSpec, Target};
@@ -232,10 +233,9 @@ impl Router {
     pub fn basin_named(&self, name: &BasinName) -> Result<Arc<BasinInfo>, ApiError> {
         self.basin(name).ok_or_else(|| {
             if name.as_str() == audit::BASIN {
-                ApiError::new(Code::PermissionDenied, "clients can only read the records of the audit log")
+                ApiError::new(Code::PermissionDenied, AUDIT_LOG_DENIAL)
             } else if self.is_lost_found(name) {
-                let message = "the streams of this basin can only be listed, read, reconfigured and deleted";
-                ApiError::new(Code::PermissionDenied, message)
+                ApiError::new(Code::PermissionDenied, LOST_FOUND_DENIAL)
             } else {
                 Rejected::BasinNotFound(name.clone()).into()
             }

@@ -27,7 +27,11 @@ impl GapRule {
             return Ok(());
         }
         let last = reply.trim_point - 1;
-        let message = format!("records {seq_num} to {last} were trimmed, have expired or are lost");
+        let message = if seq_num == last {
+            format!("record {seq_num} was trimmed, has expired or is lost")
+        } else {
+            format!("records {seq_num} to {last} were trimmed, have expired or are lost")
+        };
         Err(ApiError::new(Code::RecordsRemoved, message))
     }
 }
