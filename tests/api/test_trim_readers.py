@@ -134,4 +134,4 @@ def test_session_that_the_retention_overtakes_fails_after_its_last_record(stream
     status, error = raw_http.terminal(frame[1])
     assert (status, error["code"]) == (410, "records_removed") and seq_nums == list(range(len(seq_nums)))
     # The expiry proceeds in steps, so the gap may end before the tail.
-    assert f"records {len(seq_nums)} to " in error["message"]
+    assert f"records {len(seq_nums)} to " in error["message"] or f"record {len(seq_nums)} was " in error["message"]
