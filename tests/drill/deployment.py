@@ -18,14 +18,15 @@ from harness.servers.millrace_process import Millrace
 
 BASIN = "drill-basin"
 DATA_GROUPS = [1, 2]
-# The log keeps one closed segment beside the current one.
+# The log keeps about three closed segments. A smaller one verifies and evicts each segment as soon as it is uploaded, so
+# the files with the drill's records would be free space.
 SETTINGS = {
     "workers": 1,
     "shards": 1,
     "busy-poll": "off",
     "raft-groups": len(DATA_GROUPS),
     "segment-bytes": stored.SEGMENT_BYTES,
-    "log-bytes-max": 6 * stored.SEGMENT_BYTES,
+    "log-bytes-max": 12 * stored.SEGMENT_BYTES,
     "memory-bytes-max": "2GiB",
 }
 # `RestartPreventExitStatus` in deploy/millrace.service.

@@ -14,7 +14,7 @@ IDLE = [f"{IDLE_PREFIX}{number:03}" for number in range(900)]
 ARCHIVES = [f"archive-{number:02}" for number in range(20)]
 CLASSES = ["standard", "express"]
 # Twice the size of the log.
-FILLER_APPENDS_MAX = 200
+FILLER_APPENDS_MAX = 400
 MERGED_CHUNKS = 8
 
 
