@@ -70,7 +70,7 @@ use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
 use crate::shard::groups::step::Step;
 use crate::shard::index::Indexer;
-pub use crate::shard::journal_salvage::{SalvagedRecords, salvage_journal};
+pub use crate::shard::journal_salvage::{JournalHoles, SalvagedRecords, find_journal_holes, salvage_journal};
 use crate::shard::lineage_schedule::LineageSchedule;
 use crate::shard::log::Log;
 pub use crate::shard::log::space::segments_min;

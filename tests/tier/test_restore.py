@@ -224,6 +224,11 @@ def test_a_missing_or_corrupt_object_is_reported_as_a_loss(lab, streams):
             assert result.returncode == EXIT_CORRUPT and message in result.stderr, result
     assert "is complete" not in lab.restore("verified").stdout
 
+    # No catalog can list a chunk of an earlier term again.
+    lab.bucket.objects = intact | {f"tier/{group}/{0:016x}-{1:08x}.chunk": (b"replaced", time.time())}
+    for result in (lab.restore("with-orphan"), lab.run("tier", "verify", Bucket.URL)):
+        assert (result.returncode, result.stderr) == (0, ""), result
+
 
 @pytest.mark.full
 def test_a_restore_promises_no_recovery_point_that_is_corrupt_or_whose_catalog_is_missing(lab):
@@ -247,7 +252,9 @@ def test_a_restore_promises_no_recovery_point_that_is_corrupt_or_whose_catalog_i
     for number, (message, changes) in enumerate(faults.items()):
         lab.bucket.objects = {key: value for key, value in (intact | changes).items() if value}
         restored = lab.restore(f"restored-{number}")
-        assert "recovery point: unknown" in restored.stdout
+        assert "recovery point: unknown" in restored.stdout and "every stream reaches" not in restored.stdout
+        rehearsed = lab.run("restore", "--dry-run", "--from", Bucket.URL)
+        assert rehearsed.stderr.count(message.split()[0]) == 1, rehearsed
         for result in (restored, lab.run("tier", "verify", Bucket.URL)):
             assert result.returncode == EXIT_CORRUPT and message in result.stderr, result
 

@@ -289,20 +289,30 @@ def test_a_rebuild_loses_only_the_records_without_an_intact_copy(tmp_path):
         removed.unlink()
         corrupt.write_bytes(corrupt.read_bytes().replace(b"corrupt commit", b"corrupt commiT"))
 
+        for check_command in (["tier", "verify"], ["restore", "--dry-run", "--from"]):
+            checked = finish(spawn(*check_command, f"file:{tmp_path}/bucket"))
+            assert checked.returncode == 65 and "tier rebuild --class standard" in checked.stderr, checked
+            assert "continue from their journals" not in checked.stdout
+
         command = ["tier", "rebuild", f"file:{tmp_path}/bucket", "--class", "standard", "--accept-data-loss", *DENSE]
         rebuilt = finish(spawn(*command))
         assert rebuilt.returncode == 0 and removed.name in rebuilt.stdout and corrupt.name in rebuilt.stdout, rebuilt
         assert f"{holed.name} has next sequence number 3, and is missing 1 record" in rebuilt.stdout
+        assert f"no intact copy: record 1 of {holed.name}" in rebuilt.stdout
         assert f"lost to corruption: record 1 of {flipped.name}" in rebuilt.stdout
         server.start()
         holed, flipped, late = (reopen(stream, server) for stream in (holed, flipped, late))
         assert (bodies(flipped), bodies(late)) == (["before"], ["after"])
+        status = lambda: finish(spawn("cluster", "status", "--endpoint", server.target)).stdout
+        assert finish(spawn("cluster", "scrub", "--endpoint", server.target)).returncode == 0
+        wait_until(lambda: f"no intact copy exists of corrupt record 1 of stream `{holed.name}`" in status(), "the hole")
         assert holed.read(seq_num=1).status == 500
         name = f"{basin.name}/{holed.name}"
         mark = ["cluster", "mark-lost", "--yes", name, 1, "--endpoint", server.target]
         # The class learns the tier's feature level shortly after the start.
         wait_until(lambda: finish(spawn(*mark)).returncode == 0, "the record is marked as lost")
         assert [holed.read(seq_num=at).json()["records"][0]["body"] for at in (0, 1)] == ["before", "after"]
+        wait_until(lambda: holed.name not in status(), "the status no longer names the hole")
 
 
 def test_a_corrupt_local_file_of_a_class_is_downloaded_again(tmp_path):

@@ -46,7 +46,7 @@ pub trait InventoryStore {
     fn read_header(&self, group: GroupId, id: ChunkId) -> impl Future<Output = Result<Bytes, TierError>>;
     /// Reads all frames of a chunk.
     fn read_frames(&self, group: GroupId, chunk: Chunk) -> impl Future<Output = Result<Bytes, TierError>>;
-    /// Reports a corrupt object to the operator, also if a copy replaces it.
+    /// Reports a missing or corrupt object that is not among the [losses](TieredGroup::losses) to the operator.
     fn report_corrupt(&self, _name: &str) {}
 }
 
@@ -101,7 +101,7 @@ pub struct NewestCatalog {
 }
 
 /// The objects of one group.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct TieredGroup {
     /// The group.
     pub id: GroupId,
@@ -116,7 +116,7 @@ pub struct TieredGroup {
     pub earlier_notes: Vec<Bytes>,
     /// Intact chunks with their rows, including chunks that the catalog does not list.
     pub chunks: Vec<(Chunk, Vec<Row>)>,
-    /// Chunks that are listed in the catalog but missing, and corrupt chunks.
+    /// Chunks that are listed in the catalog but missing, and corrupt chunks other than [orphans](is_orphan).
     pub missing: Vec<Chunk>,
     /// Names of corrupt notes that are newer than `catalog`, of the objects that make newer catalogs unusable, and of
     /// missing chunks that only the recovery point names.
@@ -150,6 +150,15 @@ impl TieredGroup {
 #[must_use]
 pub fn missing_catalog(group: GroupId) -> String {
     format!("the catalog of Raft group {} is missing: {CATALOGS}/{:08x}/ contains no intact catalog", group.0, group.0)
+}
+
+/// Returns true if no later catalog can list a chunk that the group's newest catalog, of `catalog_term`, omits.
+///
+/// A leader writes a catalog only after it has applied the entries of all earlier terms. Such a chunk was therefore
+/// replaced or deleted, or its records are uploaded again.
+#[must_use]
+pub const fn is_orphan(unlisted: ChunkId, catalog_term: u64) -> bool {
+    unlisted.term < catalog_term
 }
 
 /// Loads the metadata group and all data groups. Storage classes are recovered from their journals instead.
@@ -269,6 +278,7 @@ pub async fn load_group_up_to(
     // the catalog of the history that it has left.
     let is_premature = |id: &ChunkId| newest.is_some() && corrupt.is_empty() && restores_between(term, id.term) > 0;
     let current = objects.into_iter().filter(|(id, _)| is_current(id.term) && !is_premature(id)).map(unlisted);
+    let listed_ids: BTreeSet<_> = listed.iter().map(|chunk| chunk.id).collect();
     let mut expected: BTreeMap<_, _> = current.chain(listed).map(|chunk| (chunk.id, chunk)).collect();
     // An object with the wrong size is corrupt. Reading beyond its end would fail like an unavailable bucket.
     let wanted = expected.values().filter(|chunk| match sizes.get(&chunk.id) {
@@ -278,6 +288,10 @@ pub async fn load_group_up_to(
     let chunks = store.read_indexes(id, wanted.map(|chunk| (chunk.id, chunk.bytes)).collect()).await?;
     for (chunk, _) in &chunks {
         expected.remove(&chunk.id);
+    }
+    // A lost catalog may be from after a rewind, and list any chunk.
+    if corrupt.is_empty() {
+        expected.retain(|id, _| listed_ids.contains(id) || !is_orphan(*id, term));
     }
     // A later catalog lists these chunks itself, or has replaced them.
     let unlisted_numbers = saved.filter(|saved| (saved.term, saved.index) == (term, index)).map(|saved| &saved.chunks);
@@ -313,20 +327,19 @@ pub async fn read_catalog(
 ) -> Result<CatalogRead, TierError> {
     let read = async |name: &String| Ok::<_, TierError>(store.read(vec![name.clone()]).await?.pop());
     let unusable = || CatalogRead::Unusable(vec![object.name.clone()]);
-    let corrupt = || {
-        store.report_corrupt(&object.name);
-        unusable()
-    };
-    let intact = |bytes: Bytes| (format.summarize)(&bytes).map_or_else(corrupt, |it| CatalogRead::Intact(bytes, it));
+    let intact = |bytes: Bytes| (format.summarize)(&bytes).map_or_else(unusable, |it| CatalogRead::Intact(bytes, it));
 
     let Some((_, bytes)) = read(&object.name).await? else { return Ok(unusable()) };
     let Some(copies) = object.base_names(group) else { return Ok(intact(bytes)) };
-    for name in planted!(&copies[..], BaseCopyIgnored => &copies[..1]) {
+    for (at, name) in planted!(&copies[..], BaseCopyIgnored => &copies[..1]).iter().enumerate() {
         let Some((_, base)) = read(name).await? else { continue };
         match (format.apply_delta)(&base, &bytes) {
-            Ok(catalog) => return Ok(intact(catalog)),
-            Err(CorruptInput::Base) => store.report_corrupt(name),
-            Err(CorruptInput::Delta) => return Ok(corrupt()),
+            Ok(catalog) => {
+                copies[..at].iter().for_each(|bad_copy| store.report_corrupt(bad_copy));
+                return Ok(intact(catalog));
+            }
+            Err(CorruptInput::Base) => {}
+            Err(CorruptInput::Delta) => return Ok(unusable()),
         }
     }
     Ok(CatalogRead::Unusable(planted!(copies.into(), MissingBaseIgnored => Vec::new())))
@@ -344,12 +357,14 @@ pub async fn read_newest_catalog(
     format: CatalogFormat,
 ) -> Result<NewestCatalog, TierError> {
     // The position of the newest catalog that needs each bad object.
-    let mut needed_by = BTreeMap::new();
+    let mut needed_by = BTreeMap::<String, _>::new();
     for object in catalogs {
         match read_catalog(store, group, &object, format).await? {
             CatalogRead::Intact(bytes, summary) => {
                 // The other copy of this catalog is no loss.
-                needed_by.retain(|_, position| *position > object.position());
+                for (name, _) in needed_by.extract_if(.., |_, position| *position <= object.position()) {
+                    store.report_corrupt(&name);
+                }
                 let lost = needed_by.into_keys().collect();
                 return Ok(NewestCatalog { intact: Some((object, bytes, summary)), lost });
             }
@@ -372,8 +387,11 @@ mod tests {
     use crate::catalogs::split_catalogs_and_notes;
     use crate::expect_ready;
 
-    /// The catalog folder of one group. Each file contains its own name.
+    /// The catalog folder of one group. Each file contains its own name. The group's [`CHUNKS`] are unreadable.
     struct Folder(&'static [&'static str]);
+
+    const CHUNKS: [ChunkId; 3] =
+        [ChunkId { term: 1, number: 1 }, ChunkId { term: 1, number: 2 }, ChunkId { term: 2, number: 1 }];
 
     impl InventoryStore for Folder {
         async fn list_groups(&self) -> Result<Vec<GroupId>, TierError> {
@@ -385,7 +403,7 @@ mod tests {
         }
 
         async fn list_chunks(&self, _: GroupId) -> Result<Vec<(ChunkId, u64)>, TierError> {
-            Ok(Vec::new())
+            Ok(CHUNKS.map(|id| (id, 100)).into())
         }
 
         async fn read(&self, names: Vec<String>) -> Result<Vec<(String, Bytes)>, TierError> {
@@ -397,11 +415,11 @@ mod tests {
         }
 
         async fn read_header(&self, _: GroupId, _: ChunkId) -> Result<Bytes, TierError> {
-            unreachable!("the folder has no chunks")
+            unreachable!("no chunk is readable")
         }
 
         async fn read_frames(&self, _: GroupId, _: Chunk) -> Result<Bytes, TierError> {
-            unreachable!("the folder has no chunks")
+            unreachable!("no chunk is readable")
         }
     }
 
@@ -415,6 +433,25 @@ mod tests {
         let group = expect_ready(load_group(&folder, GroupId(1), format)).expect("the folder is available");
         assert_eq!(group.notes, [Bytes::from("catalog/00000001/a-100002-1")]);
         assert_eq!(group.earlier_notes, [Bytes::from("catalog/00000001/8-2-1")]);
+    }
+
+    #[test]
+    fn an_unreadable_chunk_is_a_loss_unless_no_catalog_can_list_it() {
+        let summarize: Summarize = |name| {
+            let listed = Chunk { id: CHUNKS[0], bytes: 100, frames_bytes: 0, tail_bytes: 0, arrived_s: (0, 0) };
+            name.ends_with(b"5-2").then(|| CatalogSummary {
+                groups_count: 1,
+                segment_bytes: None,
+                chunks: vec![listed],
+            })
+        };
+        let format = CatalogFormat { summarize, apply_delta: |_, _| Err(CorruptInput::Delta) };
+        let missing = |catalogs| {
+            let group = expect_ready(load_group(&Folder(catalogs), GroupId(1), format)).expect("it is available");
+            group.missing.iter().map(|chunk| chunk.id).collect::<Vec<_>>()
+        };
+        assert_eq!(missing(&["5-2"]), [CHUNKS[0], CHUNKS[2]]);
+        assert_eq!(missing(&["5-2", "9-3"]), CHUNKS, "the newest catalog is corrupt");
     }
 
     #[test]

@@ -26,6 +26,7 @@ use model::{BasinId, GroupId, Halt, Unavailable};
 use self::runner::{ClassRunner, RunnerOutput};
 use super::abort::ExitOnPanic;
 use super::context::ShardContext;
+use super::corruption_log::publish_corrupt_ranges;
 use super::doorbell::{IndexSet, sleep_on};
 use super::journal::{ClassShardError, CreateJournal, JournalHandle};
 use super::mailbox::ShardResponse;
@@ -430,6 +431,9 @@ impl ClassShardOwner {
                 stats.erasure_delay_seconds = stats.erasure_delay_seconds.max(runner.prune_journal(now));
                 runner.report_errors(&stats, now);
                 runner.scrub_journal(&stats);
+                if let Some(ranges) = runner.changed_corrupt_ranges(&stats) {
+                    publish_corrupt_ranges(&self.setup.context, ranges);
+                }
                 stats
             }
             ClassShardState::Closed { .. } | ClassShardState::Opening(_) => ShardStats {
@@ -438,6 +442,9 @@ impl ClassShardOwner {
             },
             ClassShardState::Unused => ShardStats::default(),
         };
+        if !matches!(self.state, ClassShardState::Open(_)) {
+            publish_corrupt_ranges(&self.setup.context, Vec::new());
+        }
         self.stats_published_us = now.mono_us;
         self.setup.context.published_stats().publish(stats, is_draining && self.term.is_none());
     }

@@ -6,6 +6,7 @@
 //! the state before the first missing extent                -> a catalog, if that is newer than the tier's
 //! later creations, reconfigurations and deletions          -> a note
 //! all intact frames with live records that no chunk has    -> chunks
+//! the holes between those frames                           -> a chunk of `LOST` frames
 //! ```
 //!
 //! A class shard has one voter and stores its extents in order, so every frame in its log is committed.
@@ -17,6 +18,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use model::lineage::restores_between;
 use model::{GroupId, StreamId};
+use table::Row;
 use tiering::inventory::TieredGroup;
 use tiering::{Chunk, ChunkId, ChunkOptions};
 
@@ -33,6 +35,7 @@ use crate::shard::backup::build_chunk;
 use crate::shard::checkpoint::page::SnapshotPage;
 use crate::shard::checkpoint::rows::put_tiered;
 use crate::shard::config::ShardConfig;
+use crate::shard::read::search::Hole;
 use crate::shard::recovery::restore::{RowEncoder, tiered_streams};
 use crate::shard::repair::merged;
 use crate::stream::op::ControlOp;
@@ -45,6 +48,15 @@ pub struct SalvagedRecords {
     pub chunks: Vec<(Chunk, Vec<u8>)>,
     /// The stream name and the sequence numbers of each corrupt frame.
     pub corrupt: Vec<(String, Range<u64>)>,
+}
+
+/// The records that no chunk has, although one has later records of their streams.
+#[derive(Debug, Default)]
+pub struct JournalHoles {
+    /// The stream name and the sequence numbers of each hole.
+    pub ranges: Vec<(String, Range<u64>)>,
+    /// A chunk with a `LOST` frame for each hole, from which a verification learns of them.
+    pub chunk: Option<(Chunk, Vec<u8>)>,
 }
 
 /// A frame with an intact header.
@@ -108,6 +120,56 @@ pub fn salvage_journal(
         group.notes.push(catalog::wrap(&pieces.finish(), config.deployment(config.feature_level), group.id, index));
     }
     pack_records(group, &streams, &frames)
+}
+
+/// Returns the holes that lost objects have left in the streams of `group`, which must have the salvaged chunks.
+///
+/// # Errors
+///
+/// Fails if a catalog or a note is corrupt.
+pub fn find_journal_holes(group: &TieredGroup) -> Result<JournalHoles, String> {
+    let mut rows = BTreeMap::<StreamId, Vec<&Row>>::new();
+    for row in group.chunks.iter().flat_map(|(_, rows)| rows) {
+        rows.entry(row.key.stream).or_default().push(row);
+    }
+    let mut ranges = Vec::new();
+    let mut frames = Vec::new();
+    for stream in tiered_streams(group)?.filter(|stream| stream.lifecycle == Lifecycle::Active && !stream.is_base) {
+        for hole in holes_between(&stream, rows.remove(&stream.id).unwrap_or_default()) {
+            frames.push((hole.frame(group.id, stream.id), Bytes::new()));
+            ranges.push((stream.name.to_string(), hole.seq_nums));
+        }
+    }
+    if frames.is_empty() {
+        return Ok(JournalHoles::default());
+    }
+    let id = ChunkId { term: group.term_max, number: last_chunk_number(group) + 1 };
+    let built = build_chunk(group.id, id, ChunkOptions::default().compression, frames);
+    Ok(JournalHoles { ranges, chunk: built.map_err(|error| error.to_string())? })
+}
+
+/// Returns the live records before the last of `rows` that none of them has. Skipped numbers are not records.
+fn holes_between(stream: &Stream, mut rows: Vec<&Row>) -> Vec<Hole> {
+    // A restore does not adopt the rows of an abandoned history.
+    rows.retain(|row| row.records_count == 0 || stream.skipped.records_in(row.key.first_seq_num..row.end_seq_num) > 0);
+    rows.sort_unstable_by_key(|row| row.key);
+    let mut holes = Vec::new();
+    let mut next = stream.trim_point;
+    for row in rows {
+        while next < row.key.first_seq_num {
+            let unskipped = stream.skipped.next_unskipped(next);
+            if unskipped > next {
+                next = unskipped;
+                continue;
+            }
+            let frame_end = row.key.first_seq_num.min(next.saturating_add(u32::MAX.into()));
+            let end = stream.skipped.next_skip(next).map_or(frame_end, |skip| skip.min(frame_end));
+            holes.push(Hole::new(next..end, row.first_timestamp, row.arrived_s));
+            next = end;
+        }
+        next = next.max(row.end_seq_num);
+    }
+    holes
 }
 
 /// Returns the frames of a group in log order, and the highest term of its entries.
@@ -216,8 +278,7 @@ fn pack_records(group: &TieredGroup, streams: &Streams, frames: &[FoundFrame<'_>
             None => salvaged.corrupt.push((stream.name.to_string(), numbers)),
         }
     }
-    let ids = group.chunks.iter().map(|(chunk, _)| chunk).chain(&group.missing).map(|chunk| chunk.id);
-    let mut number = ids.filter(|id| id.term == group.term_max).map(|id| id.number).fold(NUMBER_MIN, u32::max);
+    let mut number = last_chunk_number(group);
     let ChunkOptions { chunk_bytes, compression } = ChunkOptions::default();
     let mut intact = intact.into_values().peekable();
     while intact.peek().is_some() {
@@ -232,6 +293,12 @@ fn pack_records(group: &TieredGroup, streams: &Streams, frames: &[FoundFrame<'_>
         salvaged.chunks.extend(built.map_err(|error| error.to_string())?);
     }
     Ok(salvaged)
+}
+
+/// Returns the number after which a rebuild continues the chunks of the group's last term.
+fn last_chunk_number(group: &TieredGroup) -> u32 {
+    let ids = group.chunks.iter().map(|(chunk, _)| chunk).chain(&group.missing).map(|chunk| chunk.id);
+    ids.filter(|id| id.term == group.term_max).map(|id| id.number).fold(NUMBER_MIN, u32::max)
 }
 
 /// Returns the sequence numbers that the intact chunks have of each stream, in order.

@@ -26,7 +26,7 @@ use node::settings::DrivePaths;
 use peers::restored_part::RestoredPart;
 use replication::control::Part;
 use serde_json::json;
-use tier::listing::{GroupListing, class_groups};
+use tier::listing::{GroupListing, class_groups, standard_journal_losses};
 use tier::{TierClaim, open_express};
 
 use self::backup::{confirm_backup_classes, restore_backup};
@@ -208,6 +208,10 @@ fn restore_tier(args: &RestoreArgs, url: &str, backup: Option<&FoundBackup>, mut
         Ok(point) => point,
         Err(error) => return exit_with_error(EXIT_SYSTEM, &error),
     };
+    let journal_losses = match runtime.block_on(standard_journal_losses(&bucket)) {
+        Ok(losses) => losses,
+        Err(error) => return exit_with_error(EXIT_SYSTEM, &error),
+    };
     let point = stored_point.intact().filter(|_| backup.is_none());
     let source = TierSource {
         args,
@@ -223,7 +227,8 @@ fn restore_tier(args: &RestoreArgs, url: &str, backup: Option<&FoundBackup>, mut
         Err(status) => return status,
     };
     let chunks_count: usize = groups.iter().map(|group| group.chunks.len()).sum();
-    let losses: Vec<_> = groups.iter().flat_map(TieredGroup::losses).chain(stored_point.loss()).collect();
+    let mut losses: Vec<_> = groups.iter().flat_map(TieredGroup::losses).chain(stored_point.loss()).collect();
+    losses.extend_from_slice(&journal_losses);
     let catalog_ages: Vec<_> = groups.iter().map(|group| group.catalog_age).collect();
     let restored = match target {
         Some(target) => restore_directory(target, &config, groups, args.skip.skip_seq_nums)
@@ -262,6 +267,10 @@ fn restore_tier(args: &RestoreArgs, url: &str, backup: Option<&FoundBackup>, mut
         )),
         None => report::print_recovery_point(log, &streams, recovery_point_ms),
     }
+    // A lost catalog may record later tails.
+    if losses.is_empty() && streams.iter().all(|stream| stream.missing_at_end == 0) {
+        log.line("every stream reaches at least the tail that its catalog records");
+    }
     report::print_streams(log, &streams, args.streams);
     // An idle group has an old catalog and has lost nothing, so the newest catalog shows when the uploads ended.
     let newest_catalog_age = catalog_ages.iter().flatten().min().copied();
@@ -269,7 +278,7 @@ fn restore_tier(args: &RestoreArgs, url: &str, backup: Option<&FoundBackup>, mut
     let shards_count = GroupId::shards_count(classes.clone());
     if args.without_express {
         log.line("Express streams are unavailable until `millrace tier rebuild` has given them a new journal");
-    } else if shards_count > 0 {
+    } else if shards_count > 0 && journal_losses.is_empty() {
         log.line("streams of the classes Standard and Express continue from their journals, without a skip");
     }
     if let Some(data) = &data {

@@ -262,7 +262,7 @@ async fn hand_back(bucket: &Bucket, args: &HandBackArgs) -> anyhow::Result<Repor
 }
 
 async fn rebuild_journal(bucket: &Arc<Bucket>, args: &RebuildArgs) -> anyhow::Result<Report> {
-    let Rebuilt { streams, losses, journal_losses, corrupt_records } =
+    let Rebuilt { streams, losses, journal_losses, corrupt_records, holes } =
         rebuild(bucket, &open_express(&args.express)?, args.class, args.skip.skip_seq_nums).await?;
     let streams_count = pluralize(streams.len() as u64, "stream");
     let mut text =
@@ -300,13 +300,25 @@ async fn rebuild_journal(bucket: &Arc<Bucket>, args: &RebuildArgs) -> anyhow::Re
         writeln!(text, "  lost to corruption: {} of {name}", name_records(seq_nums.start..=last))?;
         corrupt_rows.push(json!({ "name": name, "first_seq_num": seq_nums.start, "last_seq_num": last }));
     }
+    let mut hole_rows = Vec::new();
+    for (name, seq_nums) in &holes {
+        let last = seq_nums.end - 1;
+        writeln!(text, "  no intact copy: {} of {name}", name_records(seq_nums.start..=last))?;
+        hole_rows.push(json!({ "name": name, "first_seq_num": seq_nums.start, "last_seq_num": last }));
+    }
+    if streams.iter().any(|stream| stream.lost > 0) {
+        text += "reads fail at missing records: after the start, `millrace cluster scrub --wait` lists them in the \
+                 status, and `millrace cluster mark-lost` gives them up\n";
+    }
     writeln!(text, "{}", args.skip.describe(None))?;
     text += "after checking the streams, run `millrace tier confirm-restore` to allow the deletion of old objects";
     losses.iter().for_each(|loss| output::note(loss));
     let objects = pluralize(losses.len() as u64, "object");
     let failure = (!losses.is_empty()).then(|| anyhow!("the rebuild is incomplete: {objects} missing or corrupt"));
-    let json =
-        json!({ "streams": rows, "losses": losses, "journal_losses": journal_losses, "corrupt_records": corrupt_rows });
+    let json = json!({
+        "streams": rows, "losses": losses, "journal_losses": journal_losses, "corrupt_records": corrupt_rows,
+        "holes": hole_rows,
+    });
     Ok(Report { json, text, failure })
 }
 

@@ -11,11 +11,12 @@ use engine::log::chunk_check::check_chunk;
 use engine::shard::{CATALOG_FORMAT, load_recent_batches};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use model::GroupId;
+use model::claim::CLASS_SHARDS_MAX;
 use table::Row;
 use tiering::bucket::Bucket;
 use tiering::catalogs::{CatalogObject, base_names};
 use tiering::inventory::{
-    CatalogSummary, InventoryStore, TieredGroup, load, load_group_up_to, load_up_to, missing_catalog,
+    CatalogSummary, InventoryStore, TieredGroup, is_orphan, load, load_group_up_to, load_up_to, missing_catalog,
     read_newest_catalog,
 };
 use tiering::recovery_point::RecoveryPoint;
@@ -23,6 +24,8 @@ use tiering::{
     Chunk, ChunkId, ChunkSource, MemoryChunkStore, OpenChunk, Sink as _, TierError, chunk_name, journal, read_rows,
 };
 use tokio::task::JoinSet;
+
+use super::journal::journal_locations;
 
 /// Checks that no server has written to the bucket recently.
 pub async fn check_not_in_use(bucket: &Bucket) -> anyhow::Result<()> {
@@ -106,7 +109,7 @@ impl InventoryStore for WithoutChunks<'_> {
     }
 }
 
-/// Reads the inventory of a bucket with concurrent requests.
+/// Reads the inventory of a bucket with concurrent requests. The caller reports the losses.
 pub struct BucketStore<'a>(pub &'a Arc<Bucket>);
 
 impl InventoryStore for BucketStore<'_> {
@@ -125,9 +128,9 @@ impl InventoryStore for BucketStore<'_> {
     async fn read(&self, names: Vec<String>) -> Result<Vec<(String, Bytes)>, TierError> {
         let read = |name: String| {
             let bucket = Arc::clone(self.0);
-            async move { bucket.get_object(&name).await.map(|bytes| (name, bytes)) }
+            async move { TierError::unless_lost(bucket.get_object(&name).await.map(|bytes| (name, bytes))) }
         };
-        Ok(for_each_concurrently(names, SMALL_READ_CONCURRENCY, read).await?.0)
+        Ok(for_each_concurrently(names, SMALL_READ_CONCURRENCY, read).await?.0.into_iter().flatten().collect())
     }
 
     async fn read_indexes(
@@ -137,9 +140,9 @@ impl InventoryStore for BucketStore<'_> {
     ) -> Result<Vec<(Chunk, Vec<Row>)>, TierError> {
         let read = |(id, bytes): (ChunkId, u64)| {
             let bucket = Arc::clone(self.0);
-            async move { read_chunk_index(&bucket, group, id, bytes).await }
+            async move { TierError::unless_lost(read_chunk_index(&bucket, group, id, bytes).await) }
         };
-        Ok(for_each_concurrently(chunks, SMALL_READ_CONCURRENCY, read).await?.0)
+        Ok(for_each_concurrently(chunks, SMALL_READ_CONCURRENCY, read).await?.0.into_iter().flatten().collect())
     }
 
     async fn read_header(&self, group: GroupId, id: ChunkId) -> Result<Bytes, TierError> {
@@ -223,6 +226,12 @@ impl GroupListing {
         self.catalog.as_ref().map_or(&[], |(_, summary)| &summary.chunks)
     }
 
+    /// Returns true if neither this catalog nor a later one needs the chunk.
+    pub fn is_orphan(&self, id: ChunkId) -> bool {
+        self.catalog.as_ref().is_some_and(|(newest, _)| is_orphan(id, newest.term))
+            && !self.listed().iter().any(|chunk| chunk.id == id)
+    }
+
     /// Prints each missing object, which is the catalog or a chunk that it lists, and returns their number.
     pub fn report_missing(&self) -> usize {
         if self.catalog.is_none() {
@@ -273,6 +282,24 @@ pub async fn verify_journals(bucket: &Bucket) -> Result<(usize, usize), TierErro
     for_each_concurrently(journal_objects(bucket).await?, 2 * CHUNK_READ_CONCURRENCY, read)
         .await
         .map(|(valid, corrupt)| (valid.len(), corrupt))
+}
+
+/// Describes each object without an intact copy that the journal of a Standard shard needs. The commits of Express are
+/// in other buckets.
+pub async fn standard_journal_losses(bucket: &Bucket) -> Result<Vec<String>, TierError> {
+    let locations = journal_locations(bucket, &[], CLASS_SHARDS_MAX);
+    let mut losses = Vec::new();
+    for group in class_groups(bucket).await? {
+        let (Some(location), Some(class)) = (locations.get(&group), group.class_name()) else { continue };
+        let describe = |name| {
+            format!(
+                "{name} is missing or corrupt, and has no intact copy: the storage class is unavailable until the \
+                 object is put back, or until `millrace tier rebuild --class {class}`"
+            )
+        };
+        losses.extend(journal::admin::find_lost_objects(location).await?.into_iter().map(describe));
+    }
+    Ok(losses)
 }
 
 /// Runs `operation` on every item, at most `concurrency` at a time.

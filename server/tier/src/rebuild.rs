@@ -9,15 +9,17 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, bail, ensure};
 use engine::driver::{FileChange, restore_class, salvage_class};
-use engine::shard::{CATALOG_FORMAT, RestoredStream, SalvagedRecords, load_recent_batches};
+use engine::shard::{
+    CATALOG_FORMAT, JournalHoles, RestoredStream, SalvagedRecords, find_journal_holes, load_recent_batches,
+};
 use model::GroupId;
 use model::claim::CLASS_SHARDS_MAX;
 use peers::identity::random;
 use tiering::bucket::Bucket;
-use tiering::inventory::{InventoryStore as _, load_group};
+use tiering::inventory::{InventoryStore as _, TieredGroup, load_group};
 use tiering::journal::admin::salvage;
 use tiering::journal::{Journal, JournalLocation};
-use tiering::{TierError, chunk_name, create};
+use tiering::{Chunk, TierError, chunk_name, create};
 
 use super::journal::{apply, file_name_of, journal_locations};
 use super::listing::BucketStore;
@@ -33,6 +35,8 @@ pub struct Rebuilt {
     pub journal_losses: Vec<String>,
     /// The stream name and the sequence numbers of each corrupt append in those objects that is still recognisable.
     pub corrupt_records: Vec<(String, Range<u64>)>,
+    /// The stream name and the sequence numbers of the records before a tail that were lost with those objects.
+    pub holes: Vec<(String, Range<u64>)>,
 }
 
 /// Rebuilds the journal. Each stream skips `skipped` sequence numbers. Missing or corrupt objects do not prevent it.
@@ -67,19 +71,40 @@ async fn rebuild_in(
     let mut objects = load_group(&inventory, group, CATALOG_FORMAT).await?;
     let SalvagedRecords { chunks, corrupt: corrupt_records } = salvage_class(&mut objects, &old)?;
     for (chunk, object) in chunks {
-        let name = chunk_name(group, chunk.id);
-        create(&**tier, &name, object.into()).await?;
-        let stored = inventory.read_indexes(group, vec![(chunk.id, chunk.bytes)]).await?;
-        ensure!(!stored.is_empty(), "{name} is missing or corrupt after its upload; check the bucket, and try again");
-        objects.chunks.extend(stored);
+        add_chunk(tier, &mut objects, chunk, object).await?;
     }
     load_recent_batches(&inventory, &mut objects).await?;
     let losses = objects.losses();
     // A gap in a stream is then a loss, and the records after it stay.
     objects.corrupt.extend_from_slice(&journal_losses);
+    let JournalHoles { ranges: holes, chunk } = if journal_losses.is_empty() {
+        JournalHoles::default()
+    } else {
+        find_journal_holes(&objects).map_err(anyhow::Error::msg)?
+    };
+    // A missing chunk stays listed for the holes, so that a verification finds them and the object can be put back.
+    let report = match chunk.filter(|_| losses.is_empty()) {
+        Some((chunk, object)) => {
+            // A restore does not count the records of `LOST` frames, so the report must precede them.
+            let (_, streams) = restore_class(objects.clone(), &dir.join("unmarked"), skipped)?;
+            add_chunk(tier, &mut objects, chunk, object).await?;
+            Some(streams)
+        }
+        None => None,
+    };
     let (changes, streams) = restore_class(objects, &dir.join("new"), skipped)?;
     store(&mut Journal::reset(place, nonce).await?, changes).await?;
-    Ok(Rebuilt { streams, losses, journal_losses, corrupt_records })
+    Ok(Rebuilt { streams: report.unwrap_or(streams), losses, journal_losses, corrupt_records, holes })
+}
+
+/// Uploads a chunk, and adds it to `group`.
+async fn add_chunk(tier: &Arc<Bucket>, group: &mut TieredGroup, chunk: Chunk, object: Vec<u8>) -> anyhow::Result<()> {
+    let name = chunk_name(group.id, chunk.id);
+    create(&**tier, &name, object.into()).await?;
+    let stored = BucketStore(tier).read_indexes(group.id, vec![(chunk.id, chunk.bytes)]).await?;
+    ensure!(!stored.is_empty(), "{name} is missing or corrupt after its upload; check the bucket, and try again");
+    group.chunks.extend(stored);
+    Ok(())
 }
 
 async fn store(journal: &mut Journal, changes: Vec<FileChange>) -> Result<(), TierError> {

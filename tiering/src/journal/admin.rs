@@ -1,4 +1,5 @@
-//! Offline administration of journals: verification, salvage and reset. No server may have the journal open.
+//! Administration of journals: verification, salvage and reset. Only the first is possible while a server has
+//! the journal open.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -6,8 +7,10 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::sync::Arc;
 
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+
 use super::copies::bundle_of;
-use super::format::{FileWrite, JournalObject, Slot, strip_checksum};
+use super::format::{FileWrite, JournalObject, Slot, StoredFile, strip_checksum};
 use super::{JOURNALS, Journal, JournalLocation, LostObject};
 use crate::bucket::Bucket;
 use crate::conditional_put::Sink as _;
@@ -104,6 +107,47 @@ pub async fn list_objects(bucket: &Bucket, names: impl Iterator<Item = &str>) ->
     Ok(objects)
 }
 
+/// Returns the names of the objects that a new owner needs, and of which no copy is intact. Changes nothing.
+///
+/// # Errors
+///
+/// Fails if a bucket is unavailable.
+pub async fn find_lost_objects(place: &JournalLocation) -> Result<Vec<String>, TierError> {
+    if !place.is_initialized().await? {
+        return Ok(Vec::new());
+    }
+    let suspects: BTreeSet<_> = find_unreadable(place, |_| true).await?.into_iter().collect();
+    if suspects.is_empty() {
+        return Ok(Vec::new());
+    }
+    // An owner deletes an object once its last commit no longer references it.
+    find_unreadable(place, |name| suspects.contains(name)).await
+}
+
+/// Reads the last commit and the objects that it references. Returns the wanted ones that have no intact copy.
+async fn find_unreadable(place: &JournalLocation, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<String>, TierError> {
+    let listed = place.slots.list().await?;
+    let bundles = &place.list_bundles().await?;
+    let read = async |slot| TierError::unless_lost(place.read_commit(slot, &[], bundle_of(bundles, slot)).await);
+    let Some(last_slot) = listed.filled().chain(bundles.iter().map(|bundle| bundle.last())).max() else {
+        return Ok(vec![place.folder.clone()]);
+    };
+    let Some(last) = read(last_slot).await? else {
+        return Ok(Some(place.slots.name(last_slot)).filter(|name| is_wanted(name)).into_iter().collect());
+    };
+    let slots = last.referenced_slots().filter(|slot| is_wanted(&place.slots.name(*slot)));
+    let name_if_lost = async |slot| Ok::<_, TierError>(read(slot).await?.is_none().then(|| place.slots.name(slot)));
+    let names: Vec<_> = stream::iter(slots).map(&name_if_lost).buffered(READS_MAX).try_collect().await?;
+    let mut lost: Vec<_> = names.into_iter().flatten().collect();
+    let blobs = last.files.values().filter_map(StoredFile::blob);
+    for (part, _) in blobs.flat_map(|(blob, bytes)| place.blob_parts(blob, bytes)) {
+        if is_wanted(&part) && TierError::unless_lost(place.read_part(&part).await)?.is_none() {
+            lost.push(part);
+        }
+    }
+    Ok(lost)
+}
+
 /// Verifies the checksum of a journal object. A missing object passes, because objects are deleted once they are no
 /// longer needed.
 ///
@@ -118,3 +162,6 @@ pub async fn verify_object(bucket: &Bucket, name: &str) -> Result<(), TierError>
         Err(failure @ TierError::Unavailable(_)) => Err(failure),
     }
 }
+
+/// The number of commits that a verification reads at a time. Each has at most a few MiB.
+const READS_MAX: usize = 32;

@@ -38,7 +38,7 @@ use crate::event::{
     TableJob,
 };
 use crate::log::SegmentNo;
-use crate::shard::{CheckpointCopy, Shard, ShardStats};
+use crate::shard::{CheckpointCopy, CorruptRange, Shard, ShardStats};
 
 pub(super) struct ClassRunner {
     shard: Shard,
@@ -65,6 +65,8 @@ pub(super) struct ClassRunner {
     counter_log: CounterLog,
     /// The start of the last complete pass of the scrubber in Unix milliseconds, or 0.
     scrubbed_ms: u64,
+    /// The [`ShardStats::scrub_state_version`] of the last result of [`Self::changed_corrupt_ranges`].
+    scrub_state_version: Option<u64>,
     /// The time at which the journal is pruned next.
     prune_at_us: u64,
     /// The start of the last pruning that has left no unreferenced object.
@@ -179,6 +181,7 @@ impl ClassRunner {
             timer_at_us: None,
             counter_log: CounterLog::default(),
             scrubbed_ms: 0,
+            scrub_state_version: None,
             prune_at_us: 0,
             pruned_us: Arc::default(),
             corrupt_copies_total: 0,
@@ -230,6 +233,12 @@ impl ClassRunner {
     /// Logs the errors that [`Self::stats`] has counted.
     pub(super) fn report_errors(&mut self, stats: &ShardStats, now: Now) {
         self.counter_log.report(self.tier.1, stats, now.mono_us);
+    }
+
+    /// Returns the corrupt ranges, if they may have changed since the last call.
+    pub(super) fn changed_corrupt_ranges(&mut self, stats: &ShardStats) -> Option<Vec<CorruptRange>> {
+        let version = stats.scrub_state_version;
+        (self.scrub_state_version.replace(version) != Some(version)).then(|| self.shard.corrupt_ranges())
     }
 
     /// Has the journal scrubbed if the shard has completed another pass over its local files.

@@ -6,8 +6,9 @@ use super::{appended, tier};
 use crate::event::Op;
 use crate::format::extent::ExtentHeader;
 use crate::log::BLOCK_BYTES;
+use crate::log::chunk_check::check_chunk;
 use crate::shard::test_harness::{MemoryDisk, Rig, target};
-use crate::shard::{Skip, TieredGroup, restore, salvage_journal};
+use crate::shard::{Skip, TieredGroup, find_journal_holes, restore, salvage_journal};
 
 /// Returns the names of `N` streams in one group.
 fn names<const N: usize>() -> [String; N] {
@@ -68,6 +69,11 @@ fn only_the_records_of_a_missing_extent_and_of_a_corrupt_frame_are_lost() {
     group.chunks = store.load_chunks(id).unwrap();
     let records_count: u32 = group.chunks.iter().flat_map(|(_, rows)| rows).map(|row| row.records_count).sum();
     assert_eq!(records_count, 6, "neither the trimmed record nor that of the deleted stream is uploaded");
+    let holes = find_journal_holes(&group).unwrap();
+    assert_eq!(holes.ranges, [(holed.clone(), 1..2)]);
+    let (chunk, object) = holes.chunk.unwrap();
+    let omitted = check_chunk(id, &chunk, object.into()).unwrap();
+    assert!(matches!(&omitted[..], [(_, seq_nums)] if *seq_nums == (1..2)), "a verification finds the hole");
     let (_, streams) = restore(&tier::tiered(), vec![group], &[], Skip::NONE).unwrap();
     let outcome = |name: &String| streams.iter().find(|it| it.name == *name).map(|it| (it.tail.seq_num, it.lost));
     assert_eq!([trimmed, holed, flipped, late].map(outcome), [(3, 0), (3, 1), (1, 0), (1, 0)].map(Some));

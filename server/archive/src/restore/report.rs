@@ -67,9 +67,7 @@ pub(super) fn print_recovery_point(log: Log, streams: &[RestoredStream], recover
 pub(super) fn print_streams(log: Log, streams: &[RestoredStream], list_streams: bool) {
     let truncated: Vec<_> = streams.iter().filter(|stream| stream.missing_at_end > 0).collect();
     let lost: u64 = truncated.iter().map(|stream| stream.missing_at_end).sum();
-    if truncated.is_empty() {
-        log.line("every stream reaches at least the tail that its catalog records");
-    } else {
+    if !truncated.is_empty() {
         log.line(format!(
             "{} had not reached the tier: they are missing at the end of {}",
             pluralize(lost, "record"),

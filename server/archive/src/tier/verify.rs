@@ -10,7 +10,8 @@ use engine::driver::pluralize;
 use model::GroupId;
 use serde_json::json;
 use tier::listing::{
-    CHUNK_READ_CONCURRENCY, GroupListing, class_groups, for_each_concurrently, verify_chunk, verify_journals,
+    CHUNK_READ_CONCURRENCY, GroupListing, class_groups, for_each_concurrently, standard_journal_losses, verify_chunk,
+    verify_journals,
 };
 use tiering::bucket::Bucket;
 use tiering::inventory::most_frequent;
@@ -21,6 +22,10 @@ use super::report::Report;
 /// Verifies the tier. The names of corrupt and missing objects go to stderr as they are found.
 pub(super) async fn verify(bucket: &Arc<Bucket>) -> anyhow::Result<Report> {
     let (mut count, mut lost) = verify_journals(bucket).await?;
+    let journal_losses = standard_journal_losses(bucket).await?;
+    journal_losses.iter().for_each(|loss| note(loss));
+    // Those that are corrupt rather than missing are already counted.
+    lost = lost.max(journal_losses.len());
     let point = bucket.recovery_point().await?;
     lost += point.loss().inspect(|loss| note(loss)).into_iter().count();
     let groups = expected_groups(bucket).await?;
@@ -108,8 +113,8 @@ async fn verify_object(
             });
             Ok((1, 0))
         }
-        // A running server may have deleted the chunk because it is no longer needed.
-        Err(TierError::Lost(_)) if was_deleted(&bucket, group, chunk).await => Ok((0, 0)),
+        // A running server may have deleted the chunk, or a repair may have replaced it.
+        Err(TierError::Lost(_)) if is_unneeded(&bucket, group, chunk).await => Ok((0, 0)),
         Err(TierError::Lost(reason)) => {
             progress.suspend(|| note(&format!("corrupt or missing: {reason}")));
             Ok((0, 1))
@@ -131,12 +136,12 @@ async fn expected_groups(bucket: &Bucket) -> anyhow::Result<BTreeSet<GroupId>> {
     Ok(groups)
 }
 
-/// Returns whether a chunk is neither in the bucket nor in the group's catalog.
-async fn was_deleted(bucket: &Bucket, group: GroupId, id: ChunkId) -> bool {
-    GroupListing::read(bucket, group).await.is_ok_and(|listing| {
-        !listing.listed().iter().any(|chunk| chunk.id == id)
-            && !listing.objects.iter().any(|(existing, _)| *existing == id)
-    })
+/// Returns whether a chunk is an orphan, or is neither in the bucket nor in the group's catalog.
+async fn is_unneeded(bucket: &Bucket, group: GroupId, id: ChunkId) -> bool {
+    let Ok(listing) = GroupListing::read(bucket, group).await else { return false };
+    let is_listed = listing.listed().iter().any(|chunk| chunk.id == id);
+    let exists = listing.objects.iter().any(|(existing, _)| *existing == id);
+    listing.is_orphan(id) || (!is_listed && !exists)
 }
 
 const CHUNK_HINT: &str = "if the deployment is running, `millrace cluster scrub --wait` repairs its chunks from the \

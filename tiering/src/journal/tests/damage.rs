@@ -209,3 +209,20 @@ async fn pruning_deletes_what_a_previous_owner_has_stored_late() {
     buckets.zones[0].0.inject_always(Fault::Refused);
     assert!(!journal.prune().await);
 }
+
+#[tokio::test(start_paused = true)]
+async fn verification_names_a_needed_commit_only_if_it_has_no_copy() {
+    let (buckets, mut journal) = TestBuckets::with_journal(1, "a").await;
+    journal.write("log".into(), 2, "b".into());
+    journal.commit().await.unwrap();
+    journal.copy().await;
+    let place = &journal.location;
+    let name = place.slots.name(journal.contents.referenced_slots().next().unwrap());
+    buckets.zones[0].1.delete(&name).await.unwrap();
+    assert_eq!(admin::find_lost_objects(place).await, Ok(Vec::new()));
+
+    for bundle in place.list_bundles().await.unwrap() {
+        buckets.home.delete(&place.bundle_name(bundle)).await.unwrap();
+    }
+    assert_eq!(admin::find_lost_objects(place).await, Ok(vec![name]));
+}
