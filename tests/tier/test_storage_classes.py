@@ -305,7 +305,9 @@ def test_a_rebuild_loses_only_the_records_without_an_intact_copy(tmp_path):
         assert (bodies(flipped), bodies(late)) == (["before"], ["after"])
         status = lambda: finish(spawn("cluster", "status", "--endpoint", server.target)).stdout
         assert finish(spawn("cluster", "scrub", "--endpoint", server.target)).returncode == 0
-        wait_until(lambda: f"no intact copy exists of corrupt record 1 of stream `{holed.name}`" in status(), "the hole")
+        wait_until(
+            lambda: f"no intact copy exists of corrupt record 1 of stream `{holed.name}`" in status(), "the hole"
+        )
         assert holed.read(seq_num=1).status == 500
         name = f"{basin.name}/{holed.name}"
         mark = ["cluster", "mark-lost", "--yes", name, 1, "--endpoint", server.target]
