@@ -2,6 +2,7 @@
 
 pub mod cache;
 mod chunk_examination;
+mod chunk_leftovers;
 pub(crate) mod chunk_pieces;
 pub mod chunk_writer;
 pub mod collect;

@@ -19,6 +19,8 @@ pub struct ExaminationJob {
     /// The chunk.
     pub chunk: Chunk,
     pub(crate) chunks: ChunkList,
+    /// The term in which this node may change the chunks, or `None` on a follower.
+    pub(crate) leader_term: Option<u64>,
     /// The reported chunks of the group. Their rows may name records that they no longer have.
     pub(crate) reported: Arc<BTreeSet<ChunkId>>,
     /// The records that the tier must have, once an earlier job has found the chunk incomplete.

@@ -5,10 +5,12 @@
 //! tier, and that no other chunk has. The job then reads the tables of all chunks, as a restore does, so that its
 //! result depends neither on the local index nor on clocks.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use model::{GroupId, StreamId};
 use table::Row;
-use tiering::{Chunk, MemoryChunkStore, PurgeMark, applied_index_in};
+use tiering::{Chunk, MemoryChunkStore, OpenChunk, PurgeMark, applied_index_in};
 
 use crate::format::frame::{FrameHeader, FrameKind};
 use crate::log::chunk_check::check_chunk;
@@ -80,7 +82,20 @@ impl ExaminationJob {
         for other in self.other_chunks(&examination) {
             examination.subtract(self.group, &memory.read_rows(self.group, &other).unwrap_or_default());
         }
-        TierDone::Examined(self.group, self.chunk.id, Ok(Box::new(self.finish(examination))))
+        let mut examination = self.finish(examination);
+        if self.wants_leftovers(&examination) {
+            let objects = memory.objects().filter(|(group, ..)| *group == self.group);
+            let objects: BTreeMap<_, _> = objects.map(|(_, id, object)| (id, object)).collect();
+            let read_table = |(id, bytes)| {
+                let chunk = *OpenChunk::from_suffix(id, bytes, objects[&id]).ok()??.chunk();
+                Some((chunk, memory.read_rows(self.group, &chunk).ok()?))
+            };
+            let leftovers = self.leftovers(objects.iter().map(|(id, object)| (*id, object.len() as u64)).collect());
+            for chunk in examination.useful_leftovers(leftovers.into_iter().filter_map(read_table).collect()) {
+                self.repair_from(&mut examination, &chunk, objects[&chunk.id]);
+            }
+        }
+        TierDone::Examined(self.group, self.chunk.id, Ok(Box::new(examination)))
     }
 }
 

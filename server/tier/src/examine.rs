@@ -8,6 +8,7 @@ use futures_util::{StreamExt as _, stream};
 use tiering::{Sink as _, TierError, chunk_name};
 
 use crate::TierContext;
+use crate::listing::read_chunk_index;
 use crate::low_priority::run_at_low_priority;
 
 impl TierContext {
@@ -28,8 +29,7 @@ impl TierContext {
         let object = TierError::unless_lost(download)?.unwrap_or_default();
         let decoding = job.clone();
         let begun = run_at_low_priority(move || decoding.begin(&object)).await;
-        let mut examination =
-            begun.ok_or_else(|| TierError::Unavailable("the thread that examines a chunk failed".to_owned()))?;
+        let mut examination = begun.ok_or_else(thread_error)?;
         let read_rows = |chunk| async move { self.read_cache.read_rows(job.group, &chunk).await };
         let mut tables = stream::iter(job.other_chunks(&examination)).map(read_rows).buffer_unordered(TABLE_READS_MAX);
         while let Some(rows) = tables.next().await {
@@ -39,8 +39,41 @@ impl TierContext {
         if !examination.is_intact && self.may_be_wrong_bucket().await {
             return Err(TierError::Unavailable("the bucket is not the tier of this deployment".to_owned()));
         }
-        Ok(job.finish(examination))
+        let examination = job.finish(examination);
+        if job.wants_leftovers(&examination) {
+            self.repair_from_leftovers(job, examination).await
+        } else {
+            Ok(examination)
+        }
     }
+
+    async fn repair_from_leftovers(
+        &self,
+        job: &ExaminationJob,
+        mut examination: Examination,
+    ) -> Result<Examination, TierError> {
+        let bucket = self.read_cache.bucket();
+        let leftovers = job.leftovers(bucket.list_chunk_objects(job.group).await?);
+        let mut tables = Vec::new();
+        for (id, bytes) in leftovers {
+            tables.extend(TierError::unless_lost(read_chunk_index(bucket, job.group, id, bytes).await)?);
+        }
+        for chunk in examination.useful_leftovers(tables) {
+            let download = bucket.get_object(&chunk_name(job.group, chunk.id)).await;
+            let object = TierError::unless_lost(download)?.unwrap_or_default();
+            let job = job.clone();
+            let repair = move || {
+                job.repair_from(&mut examination, &chunk, &object);
+                examination
+            };
+            examination = run_at_low_priority(repair).await.ok_or_else(thread_error)?;
+        }
+        Ok(examination)
+    }
+}
+
+fn thread_error() -> TierError {
+    TierError::Unavailable("the thread that examines a chunk failed".to_owned())
 }
 
 /// The number of other chunks whose tables are read at a time.

@@ -332,7 +332,7 @@ pub async fn for_each_concurrently<T, R: Send + 'static, F: Future<Output = Resu
     }
 }
 
-async fn read_chunk_index(
+pub(crate) async fn read_chunk_index(
     bucket: &Bucket,
     group: GroupId,
     id: ChunkId,

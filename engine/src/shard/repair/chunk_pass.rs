@@ -228,6 +228,7 @@ fn examine(
         group: due.group,
         chunk: due.chunk,
         chunks,
+        leader_term: due.term,
         reported: Arc::clone(reported),
         expected: expected.map(Arc::new),
     };

@@ -265,6 +265,21 @@ fn a_missing_supplement_stays_listed_although_the_corrupt_chunk_names_its_record
 }
 
 #[test]
+fn a_chunk_is_repaired_from_an_object_that_is_not_listed() {
+    for damage in [PAYLOAD, FRAME_HEADER, MISSING, TRUNCATED] {
+        let mut rig = evicted(Compression::None);
+        let listed = chunks(&rig)[0];
+        // The table of a chunk has only its number, so the same bytes are valid in an earlier term.
+        let leftover = tiering::ChunkId { term: listed.id.term - 1, ..listed.id };
+        let intact = object(&rig, &listed);
+        rig.disk.tier.put(group(), leftover, intact);
+        repair(&mut rig, damage);
+        rig.advance_time(120_000);
+        assert_clean(&mut rig, &BODIES);
+    }
+}
+
+#[test]
 fn a_mark_cannot_give_up_the_intact_frames_of_a_corrupt_row() {
     let mut rig = evicted(Compression::None);
     apply(&mut rig, PAYLOAD);
