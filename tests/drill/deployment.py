@@ -18,8 +18,8 @@ from harness.servers.millrace_process import Millrace
 
 BASIN = "drill-basin"
 DATA_GROUPS = [1, 2]
-# The log keeps about three closed segments. A smaller one verifies and evicts each segment as soon as it is uploaded, so
-# the files with the drill's records would be free space.
+# The log keeps about three closed segments. A smaller one verifies and evicts each segment as soon as it is uploaded,
+# so the files with the drill's records would be free space.
 SETTINGS = {
     "workers": 1,
     "shards": 1,
