@@ -443,8 +443,9 @@ impl Tier {
             )
         };
         let in_flight = self.in_flight_chunks(groups[slot].id).chain(self.merger.in_flight_chunk(slot));
-        let dropped = self.garbage.dropped.iter().flat_map(|dropped| &dropped.ids).copied();
-        let known = in_flight.chain(dropped);
+        // Chunk IDs are unique only within a group.
+        let dropped = self.garbage.dropped.iter().filter(|dropped| dropped.slot == slot);
+        let known = in_flight.chain(dropped.flat_map(|dropped| &dropped.ids).copied());
         let known: BTreeSet<_> = known.collect();
         // After an operator has restored a copy of the data directory, the bucket has IDs that are yet to be used
         // again.
