@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use engine::event::{Effect, Effects, Event, Op, PeerMessage, ReplyTo, Request, RowChange, TierDone, TierJob};
-use engine::shard::{ReplicaReport, Shard};
+use engine::shard::{ReplicaReport, Shard, ShardStats};
 use model::{GroupId, NodeId};
 use replication::control::ShardReplicas;
 use tiering::TierError;
@@ -113,7 +113,9 @@ impl Cluster {
             && matches!(event, Event::Tier(TierDone::Merged(Err(TierError::Lost(_)))));
         let running = &mut self.process(node).shards[shard];
         running.machine().step(now, event, &mut effects);
-        if has_found_damage && running.machine().stats().unrepaired_chunks_count == 0 {
+        // A chunk with named holes counts only through its ranges.
+        let reports_damage = |stats: ShardStats| stats.unrepaired_chunks_count + stats.unrepaired_ranges_count > 0;
+        if has_found_damage && !reports_damage(running.machine().stats()) {
             return Err(violation!("a merge on node {node} has found a corrupt chunk, but the node reports none"));
         }
         let needs_burst = !is_end && !std::mem::replace(&mut running.is_burst_scheduled, true);
