@@ -37,13 +37,19 @@ impl TierContext {
 
     async fn probe_tier(&self) -> bool {
         // The probe passes the same checks as an upload, such as the ownership of the bucket.
-        matches!(progress::timeout(STALL_LIMIT, self.checked_upload(probe(&self.standard))).await, Some(Ok(())))
+        let checked = self.checked_upload(probe_bucket(&self.standard));
+        matches!(progress::timeout(STALL_LIMIT, checked).await, Some(Ok(())))
     }
 
     async fn probe_express(&self) -> bool {
         self.express.buckets().is_empty()
             || matches!(progress::timeout(STALL_LIMIT, probe(&self.express)).await, Some(Ok(())))
     }
+}
+
+/// Probes a single bucket. If its object is corrupt, it has still served both requests.
+async fn probe_bucket(bucket: &Zones) -> Result<(), TierError> {
+    TierError::unless_lost(probe(bucket).await).map(drop)
 }
 
 async fn probe(zones: &Zones) -> Result<(), TierError> {
@@ -53,3 +59,20 @@ async fn probe(zones: &Zones) -> Result<(), TierError> {
 /// A probe fails when none of its requests has made progress for this long.
 const STALL_LIMIT: Duration = Duration::from_secs(5);
 const SHARED_WITHIN: Duration = Duration::from_millis(200);
+
+#[cfg(test)]
+mod tests {
+    use tiering::bucket::Bucket;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_corrupt_object_does_not_fail_the_probe() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let bucket = Bucket::open(&format!("file:{}", dir.path().display())).expect("a valid URL");
+        let zones = Zones::new(vec![bucket]);
+        assert_eq!(probe_bucket(&zones).await, Ok(()));
+        std::fs::write(dir.path().join("probe/health"), "mi|lrace").expect("the probe has created it");
+        assert_eq!(probe_bucket(&zones).await, Ok(()));
+    }
+}
