@@ -43,6 +43,8 @@ def test_one_seed_violates_no_invariant(arguments):
         # A read error ends while an upload leaves its records out.
         "--tier --minutes 2 --seed 65",
         "--damage --minutes 1 --seeds 1..6",
+        # A truncated segment has more ranges than a shard lists.
+        "--damage --minutes 2 --seed 1799487758013",
         # Two groups have orphans with the same ID.
         "--damage --tier --minutes 1 --seed 1799463635041",
         "--damage --tier --minutes 1 --seeds 1..11 --twice",

@@ -200,6 +200,19 @@ impl DamageScenario<'_> {
         {
             return Err(violation!("{record} was marked as lost, although it has an intact copy"));
         }
+        self.mark_named_holes()?;
+        // Reads list the records for which a shard's list had no room.
+        while let Some(record) = self.find_unreadable()?.pop_first() {
+            if self.await_named_hole()?.is_none() {
+                return Err(violation!("{record} is unreadable, but no shard reports any damage"));
+            }
+            self.mark_named_holes()?;
+        }
+        self.oracle.on_all_repaired();
+        Ok(())
+    }
+
+    fn mark_named_holes(&mut self) -> Result<(), ScenarioViolation> {
         // A repair of one chunk can reveal further holes.
         while let Some((stream, seq_nums)) = self.await_named_hole()? {
             self.cluster.note(0, format_args!("marks {seq_nums:?} of s{stream} as lost"));
@@ -212,13 +225,7 @@ impl DamageScenario<'_> {
             self.workload.on_marked_lost(stream, seq_nums);
             self.cluster.counts.ranges_marked_lost += 1;
         }
-        match self.find_unreadable()?.first() {
-            Some(record) => Err(violation!("{record} is unreadable, but no shard reports any damage")),
-            None => {
-                self.oracle.on_all_repaired();
-                Ok(())
-            }
-        }
+        Ok(())
     }
 
     /// Waits until a shard names a hole that is not marked yet. Returns `None` once no shard reports any damage.

@@ -18,11 +18,12 @@ impl DamageScenario<'_> {
         loop {
             let unreadable = self.find_unreadable()?;
             let holes = self.named_holes();
+            let is_list_full = self.shards().any(|(_, shard)| shard.stats().unrepaired_ranges_count >= RANGES_MAX);
             let is_named = |record: &&Record| {
                 holes.iter().any(|(stream, hole)| *stream == record.stream && hole.contains(&record.seq_num))
             };
             let result = self.oracle.check_may_be_lost(unreadable.iter().copied()).and_then(|()| {
-                let unnamed = unreadable.iter().find(|record| !is_named(record));
+                let unnamed = unreadable.iter().find(|record| !is_list_full && !is_named(record));
                 unnamed.map_or(Ok(()), |record| Err(violation!("{record} is unreadable, but no shard names it")))
             });
             if result.is_ok() || self.cluster.now_us >= until_us {
@@ -102,3 +103,5 @@ impl DamageScenario<'_> {
 }
 
 const RETRY_US: u64 = 10_000_000;
+/// The number of ranges that a shard lists. It names further ones after the operator has marked these.
+const RANGES_MAX: u64 = 1024;
