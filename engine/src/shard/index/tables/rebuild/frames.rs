@@ -126,10 +126,12 @@ impl FrameSearch {
                 break;
             };
             // A single server overwrites no entry, but an interrupted write leaves frames that were never committed.
+            // Only a later extent can replace those.
             let is_complete = current.corrupt_at.is_none_or(|corrupt_at| frame.extent_end <= corrupt_at);
+            let is_final = is_complete || self.blind_at < frame.extent_end;
             let is_committed = frame.lsn > self.blind_at
                 || frame.header.kind == FrameKind::Moved
-                || (is_complete && !step.cx.config.membership.has_peers);
+                || (is_final && !step.cx.config.membership.has_peers);
             let (group, stream) = frame.stream_key();
             let is_boundary =
                 self.boundaries.contains(&Key { group, stream, first_seq_num: frame.header.end_seq_num() });
