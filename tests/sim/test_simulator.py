@@ -45,6 +45,12 @@ def test_one_seed_violates_no_invariant(arguments):
         "--damage --minutes 1 --seeds 1..6",
         # A truncated segment has more ranges than a shard lists.
         "--damage --minutes 2 --seed 1799487758013",
+        # An index table is rebuilt from an extent with a corrupt frame header.
+        "--damage --minutes 2 --seed 1799487758141",
+        # Erasure moves a row of which only another replica has the records.
+        "--damage --nodes 3 --minutes 1 --seed 1799487758047",
+        # A read cannot reach an intact frame before the repair of its chunk.
+        "--damage --tier --minutes 2 --seed 1799487758122",
         # Two groups have orphans with the same ID.
         "--damage --tier --minutes 1 --seed 1799463635041",
         "--damage --tier --minutes 1 --seeds 1..11 --twice",

@@ -156,11 +156,20 @@ impl ListedRange {
         self.location.local.is_some_and(|local| local.segment == segment)
     }
 
-    /// Returns true if the range has holes, and a trim has removed them all.
-    fn are_holes_trimmed(&self, groups: &Groups) -> bool {
+    /// Returns true if the range's segment has been freed without a tier. Erasure relocates a hole with its row.
+    fn has_moved(&self, step: &Step<'_>) -> bool {
+        !step.cx.config.has_tier && self.location.local.is_some() && self.location.segment_in(step.log).is_none()
+    }
+
+    /// Returns true if the range has holes, and all of their records are trimmed or marked as lost.
+    fn are_holes_given_up(&self, groups: &Groups) -> bool {
         let RecordSpan { group, stream, .. } = self.location.records;
         let Some(stream) = groups.applied_stream(group, stream) else { return false };
-        self.holes.last().is_some_and(|last| last.end <= stream.trim_point)
+        let is_given_up = |hole: &Range<u64>| {
+            let live = hole.start.max(stream.trim_point)..hole.end;
+            live.is_empty() || groups.owner_of(group, stream).lost.count_in(&live) == live.end - live.start
+        };
+        !self.holes.is_empty() && self.holes.iter().all(is_given_up)
     }
 }
 
@@ -179,8 +188,9 @@ impl RecordSpan {
 }
 
 impl RecordLocation {
-    pub(crate) fn of_row(log: &Log, row: &Row) -> Self {
-        Self { records: RecordSpan::of_row(row), local: LocalCopy::of(log, &IndexEntry::from_row(row, log.geometry())) }
+    pub(crate) fn of_row(step: &Step<'_>, row: &Row) -> Self {
+        let entry = IndexEntry::from_row(row, step.log.geometry());
+        Self { records: RecordSpan::of_row(row), local: LocalCopy::of(step, &entry) }
     }
 
     /// Returns true if the tier has the records, unless they are corrupt there or an upload has left them out.
@@ -196,8 +206,11 @@ impl RecordLocation {
 }
 
 impl LocalCopy {
-    pub(crate) fn of(log: &Log, entry: &IndexEntry) -> Option<Self> {
-        (!log.is_evicted(entry)).then(|| Self { segment: log.geometry().segment(entry.lsn), end: entry.end() })
+    pub(crate) fn of(step: &Step<'_>, entry: &IndexEntry) -> Option<Self> {
+        let log = &step.log;
+        // Without a tier, a row of bare headers is no placeholder. Erasure has put `LOST` frames in its place.
+        let is_local = if step.cx.config.has_tier { !log.is_evicted(entry) } else { log.has_frames_at(entry.lsn) };
+        is_local.then(|| Self { segment: log.geometry().segment(entry.lsn), end: entry.end() })
     }
 }
 
@@ -247,12 +260,11 @@ impl Repairs {
         // A hole in the tier can span several segments, and each is kept only for a range of its own.
         let is_same = |listed: &ListedRange| {
             listed.location.records.overlaps(&found.records)
-                && found.segment_in(step.log).is_none_or(|segment| listed.is_in(segment))
+                && found.segment_in(step.log).is_none_or(|segment| listed.is_in(segment) || listed.has_moved(step))
         };
         if let Some(at) = self.ranges.iter().position(is_same) {
-            if found.segment_in(step.log).is_some() && self.ranges[at].location.segment_in(step.log).is_none() {
-                // Erasure relocates a hole with its row.
-                self.ranges[at].location.local = self.ranges[at].location.local.and(found.local);
+            if found.segment_in(step.log).is_some() && self.ranges[at].has_moved(step) {
+                self.ranges[at].location.local = found.local;
             }
             if found_in == FoundIn::Disk && self.ranges[at].found_in == FoundIn::Tier {
                 // Both copies are corrupt, and the operator must learn of the disk too.
@@ -336,7 +348,7 @@ impl Repairs {
                 && (range.state != RepairState::Repaired || step.now.mono_us < range.due_us)
         });
         let mut has_changed = self.ranges.len() < listed_count;
-        for range in self.ranges.iter_mut().filter(|range| range.are_holes_trimmed(step.groups)) {
+        for range in self.ranges.iter_mut().filter(|range| range.are_holes_given_up(step.groups)) {
             range.state = RepairState::Pending;
             range.holes.clear();
             range.is_tier_settled = false;

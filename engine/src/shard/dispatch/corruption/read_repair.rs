@@ -260,7 +260,7 @@ fn locate_next_record(step: &Step<'_>, read: &mut PendingRead) -> Option<RecordL
     let group = read.target().group;
     let stream = step.groups.applied_stream(group, read.stored_in())?;
     let (entry, end) = read.next_entry(stream)?;
-    let local = LocalCopy::of(step.log, entry);
+    let local = LocalCopy::of(step, entry);
     let seq_num = read.next_seq_num();
     let seq_nums = if local.is_some() { entry.first_seq_num..end.seq_num } else { seq_num..seq_num + 1 };
     let location = RecordLocation { records: RecordSpan { group, stream: stream.id, seq_nums }, local };

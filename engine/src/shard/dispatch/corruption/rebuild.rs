@@ -18,7 +18,7 @@ impl Dispatcher {
         match self.indexer.poll_rebuild(step) {
             Some(RebuildRequest::Salvage(records)) => self.salvages.start(Purpose::Rebuild, records, Copies::All),
             Some(RebuildRequest::List(rows)) => {
-                for location in rows.iter().map(|row| RecordLocation::of_row(step.log, row)).collect::<Vec<_>>() {
+                for location in rows.iter().map(|row| RecordLocation::of_row(step, row)).collect::<Vec<_>>() {
                     if location.local.is_some() && !location.records.has_lost_records(step.groups) {
                         self.repairs.list(step, location);
                     }

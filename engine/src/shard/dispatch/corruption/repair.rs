@@ -29,7 +29,7 @@ impl Dispatcher {
             // The tier already has these records.
             return self.tier.on_row_salvaged(step, &self.indexer, &row, repair_frames([]));
         }
-        let location = RecordLocation::of_row(step.log, &row);
+        let location = RecordLocation::of_row(step, &row);
         self.salvages.start(purpose, location.records.clone(), Copies::All);
         if !location.records.has_lost_records(step.groups) {
             self.repairs.list(step, location);
@@ -252,8 +252,13 @@ impl Dispatcher {
     }
 
     fn on_copies_checked(&mut self, step: &mut Step<'_>, attempt: &Attempt, holes: &[Hole]) {
+        let group = attempt.location.records.group;
+        // The repair of a chunk can find intact frames that no read reaches.
+        let may_shrink = |hole: &Hole| matches!(hole.fault, Some(ChunkFault::Corrupt(chunk)) if self.repairs.chunks.is_pending((group, chunk)));
         let state = if holes.iter().any(|hole| !hole.silent.is_empty()) {
             RepairState::Unanswered
+        } else if holes.iter().any(may_shrink) {
+            RepairState::Pending
         } else if !holes.is_empty() {
             RepairState::NoCopy
         } else if attempt.tier_holes.is_some() {
@@ -261,10 +266,12 @@ impl Dispatcher {
         } else {
             RepairState::Pending
         };
-        if let Some(segment) = attempt.location.segment_in(step.log).filter(|_| state == RepairState::Pending) {
+        if let Some(segment) = attempt.location.segment_in(step.log)
+            && state == RepairState::Pending
+            && holes.is_empty()
+        {
             self.replace_segment(step, segment);
         }
-        let group = attempt.location.records.group;
         let is_leader = step.groups.slot(group).is_some_and(|slot| step.groups[slot].leader_state.is_some());
         let recoverable = attempt.tier_holes.as_ref().map(|tier_holes| first_recoverable(tier_holes, holes));
         let is_tier_settled = recoverable == Some(None);
