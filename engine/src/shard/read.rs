@@ -6,7 +6,7 @@
 
 mod base;
 pub(crate) mod disk;
-mod lost;
+pub(crate) mod lost;
 mod removals;
 mod replaced;
 pub(crate) mod reply;

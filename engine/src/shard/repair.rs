@@ -161,15 +161,11 @@ impl ListedRange {
         !step.cx.config.has_tier && self.location.local.is_some() && self.location.segment_in(step.log).is_none()
     }
 
-    /// Returns true if the range has holes, and all of their records are trimmed or marked as lost.
-    fn are_holes_given_up(&self, groups: &Groups) -> bool {
+    /// Returns true if the range has holes, and a trim has removed them all.
+    fn are_holes_trimmed(&self, groups: &Groups) -> bool {
         let RecordSpan { group, stream, .. } = self.location.records;
         let Some(stream) = groups.applied_stream(group, stream) else { return false };
-        let is_given_up = |hole: &Range<u64>| {
-            let live = hole.start.max(stream.trim_point)..hole.end;
-            live.is_empty() || groups.owner_of(group, stream).lost.count_in(&live) == live.end - live.start
-        };
-        !self.holes.is_empty() && self.holes.iter().all(is_given_up)
+        self.holes.last().is_some_and(|last| last.end <= stream.trim_point)
     }
 }
 
@@ -348,7 +344,7 @@ impl Repairs {
                 && (range.state != RepairState::Repaired || step.now.mono_us < range.due_us)
         });
         let mut has_changed = self.ranges.len() < listed_count;
-        for range in self.ranges.iter_mut().filter(|range| range.are_holes_given_up(step.groups)) {
+        for range in self.ranges.iter_mut().filter(|range| range.are_holes_trimmed(step.groups)) {
             range.state = RepairState::Pending;
             range.holes.clear();
             range.is_tier_settled = false;
@@ -412,8 +408,9 @@ impl Repairs {
         let range = &mut self.ranges[at];
         let holes = merged(holes.iter().map(|hole| hole.seq_nums.clone()));
         let has_changed = (range.state, &range.holes) != (state, &holes);
-        // A full log may be waiting for the next attempt. See `Self::may_give_up`.
-        let may_pause_long = is_tier_settled || !step.cx.config.has_tier;
+        let has_lost_records = range.location.records.has_lost_records(step.groups);
+        // A full log may be waiting for the next attempt (see `Self::may_give_up`), or a mark has overtaken this one.
+        let may_pause_long = (is_tier_settled || !step.cx.config.has_tier) && !has_lost_records;
         range.pause_us = match state {
             RepairState::Repaired => REPAIRED_US,
             RepairState::NoCopy if may_pause_long => (2 * range.pause_us).clamp(PAUSE_US_MIN, NO_COPY_PAUSE_US_MAX),
@@ -433,7 +430,7 @@ impl Repairs {
         range.state = state;
         range.holes = holes;
         range.is_tier_settled = is_tier_settled;
-        if state == RepairState::Repaired && range.location.records.has_lost_records(step.groups) {
+        if state == RepairState::Repaired && has_lost_records {
             self.ranges.remove(at);
         }
         if has_changed {

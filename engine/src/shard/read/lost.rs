@@ -3,6 +3,7 @@
 //! The log and the tier still have the corrupt bytes. A read ends before such a range, and the next one gets a gap.
 
 use bytes::Bytes;
+use model::Position;
 
 use crate::event::{ReadReply, Reply};
 use crate::format::frame::FrameHeader;
@@ -25,6 +26,19 @@ pub(super) fn lost_gap(groups: &Groups, read: &PendingRead, stored: &Stream) -> 
 /// Returns the sequence number at which the reply to a read must end: the tail, or the next lost record.
 pub(super) fn readable_end(groups: &Groups, read: &PendingRead, stored: &Stream) -> u64 {
     next_lost(groups, read, stored).map_or(u64::MAX, |lost| lost.seq_nums.start).min(stored.tail.seq_num)
+}
+
+/// Ends the hole at a read's next record before any marked ones, because a new mark must not overlap those.
+pub(crate) fn limit_hole_to_unmarked(groups: &Groups, read: &mut PendingRead) {
+    let stored = groups.applied_stream(read.target.group, read.stored_in());
+    if let Some(lost) = stored.and_then(|stored| next_lost(groups, read, stored)) {
+        let end = Position { seq_num: lost.seq_nums.start, timestamp: lost.timestamp };
+        let search = read.search();
+        // Without another bound, the index does not locate the record, and there is no hole.
+        if search.end.is_some() {
+            search.limit_hole(end);
+        }
+    }
 }
 
 /// Moves a read past the gap from [`lost_gap`]. Returns the read unless it has its reply.

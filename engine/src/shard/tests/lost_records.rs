@@ -80,6 +80,19 @@ fn only_the_marked_records_are_lost_also_after_a_restart() {
 }
 
 #[test]
+fn the_records_around_marked_ones_can_be_marked_later() {
+    let mut rig = rig_with_a_hole(uncached());
+    assert_eq!(mark(&mut rig, "s", 1..2), Ok(()));
+    let (segment, _) = find_body(&rig.disk, b"before");
+    rig.unreadable = Some((segment, 0..usize::MAX));
+    assert!(matches!(rig.read("s", ReadStart::SeqNum(0)), Reply::Failed(Failure::Corrupt(_))));
+    rig.advance_time(60_000);
+    assert_eq!(rig.shard.corrupt_ranges()[0].holes, [0..1, 2..3]);
+    assert_eq!(mark(&mut rig, "s", 0..3), Ok(()));
+    assert_eq!(seq_nums(&mut rig), []);
+}
+
+#[test]
 fn a_restore_from_the_tier_has_the_records_around_the_gap() {
     let mut rig = rig_with_a_hole(tier::tiered());
     rig.advance_time(60_000);

@@ -21,6 +21,7 @@ use crate::shard::Dispatcher;
 use crate::shard::groups::lookup::StreamRef;
 use crate::shard::groups::step::Step;
 use crate::shard::raft::read_repair::{RepairFetch, WantedRecords};
+use crate::shard::read::lost::limit_hole_to_unmarked;
 use crate::shard::read::reply::busy_reply;
 use crate::shard::read::search::{ChunkFault, Copies, ReadMode};
 use crate::shard::read::tier::is_at_timed_skip;
@@ -185,6 +186,7 @@ impl Dispatcher {
         if read.search().awaits_rebuild && self.should_await_rebuild(to) {
             return step.effects.reply(to, busy_reply());
         }
+        limit_hole_to_unmarked(step.groups, &mut read);
         let mut search = std::mem::take(read.search());
         let failure = Failure::Corrupt(std::mem::take(&mut search.problem));
         let mut may_shrink = false;

@@ -52,6 +52,8 @@ struct SegmentSearch {
     frames: Vec<FoundFrame>,
     /// The highest epoch of the extents so far.
     epoch: u32,
+    /// The highest position that these extents record as durable.
+    durable_lsn: Lsn,
     /// The end of the current extent. `None` if it is a leftover from before a restart.
     extent_end: Option<Lsn>,
     /// The position of the first checksum that has failed.
@@ -127,7 +129,8 @@ impl FrameSearch {
             };
             // A single server overwrites no entry, but an interrupted write leaves frames that were never committed.
             // Only a later extent can replace those.
-            let is_complete = current.corrupt_at.is_none_or(|corrupt_at| frame.extent_end <= corrupt_at);
+            let is_complete = frame.extent_end <= current.durable_lsn
+                || current.corrupt_at.is_none_or(|corrupt_at| frame.extent_end <= corrupt_at);
             let is_final = is_complete || self.blind_at < frame.extent_end;
             let is_committed = frame.lsn > self.blind_at
                 || frame.header.kind == FrameKind::Moved
@@ -184,6 +187,7 @@ impl SegmentSearch {
             blocks: None,
             frames: Vec::new(),
             epoch: 0,
+            durable_lsn: Lsn(0),
             extent_end: None,
             corrupt_at: None,
             open_rows: BTreeMap::new(),
@@ -211,7 +215,10 @@ impl SegmentSearch {
         let frames_count = walk.advance_with(piece, &mut corrupt, |lsn, walked| match walked {
             Walked::Extent(extent) => {
                 self.extent_end = (extent.epoch >= self.epoch).then_some(extent.end());
-                self.epoch = self.epoch.max(extent.epoch);
+                if self.extent_end.is_some() {
+                    self.epoch = extent.epoch;
+                    self.durable_lsn = self.durable_lsn.max(extent.durable_lsn);
+                }
             }
             Walked::Frame(header) => {
                 let has_records = matches!(header.kind, FrameKind::Batch | FrameKind::Moved);
