@@ -47,6 +47,7 @@ def test_one_seed_violates_no_invariant(arguments):
         "--damage --minutes 2 --seed 1799487758013",
         # An index table is rebuilt from an extent with a corrupt frame header.
         "--damage --minutes 2 --seed 1799487758141",
+        # A corrupt extent header has harmed no read, and later the table is lost.
         "--damage --minutes 2 --seed 1799487758053",
         # Erasure moves a row of which only another replica has the records.
         "--damage --nodes 3 --minutes 1 --seed 1799487758047",

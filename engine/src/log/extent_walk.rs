@@ -54,13 +54,8 @@ impl ExtentWalk {
     }
 
     /// Verifies a piece that starts at [`Self::next_block`], and adds the ranges that are certainly corrupt to
-    /// `corrupt`. Returns the number of frames.
-    pub(crate) fn advance(&mut self, piece: &[u8], corrupt: &mut Vec<Range<Lsn>>) -> u64 {
-        self.advance_with(piece, corrupt, |_, _| {})
-    }
-
-    /// Like [`Self::advance`], and passes the headers to `visit`, each with its position.
-    pub(crate) fn advance_with(
+    /// `corrupt`. Passes the headers to `visit`, each with its position. Returns the number of frames.
+    pub(crate) fn advance(
         &mut self,
         piece: &[u8],
         corrupt: &mut Vec<Range<Lsn>>,

@@ -17,7 +17,7 @@ use table::{Table, TableId};
 use crate::event::{Effect, LogReadId, Now, ReadFailure};
 use crate::format::codec::{Malformed, Reader, Writer};
 use crate::format::segment::SegmentHeader;
-use crate::log::extent_walk::ExtentWalk;
+use crate::log::extent_walk::{ExtentWalk, Walked};
 use crate::log::{BLOCK_BYTES, Lsn, SegmentNo};
 use crate::shard::config::{ShardConfig, segment_header};
 use crate::shard::groups::step::Step;
@@ -66,6 +66,8 @@ enum Phase {
 pub(crate) enum ScrubFinding {
     /// The header of this segment is corrupt.
     CorruptHeader(SegmentNo),
+    /// A corrupt header hides frames of this segment. The index may still locate them, but its rebuild would not.
+    HiddenFrames(SegmentNo),
     /// A pass has ended, and a checkpoint is due.
     PassEnded,
 }
@@ -186,8 +188,10 @@ impl Scrubber {
             }
             Phase::Segment(segment, Some(walk)) => {
                 let mut corrupt = Vec::new();
+                let mut has_hidden_frames = false;
+                let visit = |_, walked| has_hidden_frames |= matches!(walked, Walked::Hidden);
                 match piece {
-                    Some(piece) => step.cx.work.add(walk.advance(&piece, &mut corrupt)),
+                    Some(piece) => step.cx.work.add(walk.advance(&piece, &mut corrupt, visit)),
                     None => corrupt.push(walk.skip_unreadable(walk.next_block().plus(len.into()))),
                 }
                 self.status.remaining_bytes = self.status.remaining_bytes.saturating_sub(len.into());
@@ -196,6 +200,7 @@ impl Scrubber {
                     inspector.hurry();
                     indexer.close_if_current(*segment);
                 }
+                return has_hidden_frames.then_some(ScrubFinding::HiddenFrames(*segment));
             }
             Phase::Table { table, offset, tail_crc } => {
                 verify_table_piece(indexer, table, *offset, len, piece.as_deref(), tail_crc);

@@ -89,7 +89,7 @@ fn the_records_around_marked_ones_can_be_marked_later() {
     rig.advance_time(60_000);
     assert_eq!(rig.shard.corrupt_ranges()[0].holes, [0..1, 2..3]);
     assert_eq!(mark(&mut rig, "s", 0..3), Ok(()));
-    assert_eq!(seq_nums(&mut rig), []);
+    assert!(seq_nums(&mut rig).is_empty());
 }
 
 #[test]

@@ -71,6 +71,17 @@ fn corruption_of_a_header_is_repaired_too() {
 }
 
 #[test]
+fn readable_records_leave_an_extent_with_a_corrupt_header() {
+    let mut rig = rig_with_a_table(uncached());
+    let (segment, at) = find_body(&rig.disk, BODY);
+    rig.disk.segments.get_mut(&segment).expect("the segment exists")[at - at % 4096 + 9] ^= 1;
+    scrub(&mut rig);
+    rig.advance_time(600_000);
+    assert!(rig.shard.local_segments().all(|local| local != segment));
+    assert_eq!(rig.read_all("s", 0).len(), 1);
+}
+
+#[test]
 fn a_server_restarts_with_a_corrupt_header_before_its_checkpoint() {
     let mut rig = rig_with_a_table(uncached());
     rig.advance_time(600_000);

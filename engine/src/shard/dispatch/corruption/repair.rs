@@ -101,6 +101,7 @@ impl Dispatcher {
                 step.cx.stats.corrupt_reads_total += 1;
                 self.replace_segment(step, segment);
             }
+            Some(ScrubFinding::HiddenFrames(segment)) => self.replace_segment(step, segment),
             Some(ScrubFinding::PassEnded) => {
                 self.checkpointer.request_periodic(step);
                 self.tier.rewrite_catalogs(step);

@@ -212,7 +212,7 @@ impl SegmentSearch {
         let Some(mut walk) = self.walk.take() else { return 0 };
         let is_last = walk.next_block().plus(piece.len() as u64) >= geometry.end(self.segment);
         let mut corrupt = Vec::new();
-        let frames_count = walk.advance_with(piece, &mut corrupt, |lsn, walked| match walked {
+        let frames_count = walk.advance(piece, &mut corrupt, |lsn, walked| match walked {
             Walked::Extent(extent) => {
                 self.extent_end = (extent.epoch >= self.epoch).then_some(extent.end());
                 if self.extent_end.is_some() {
