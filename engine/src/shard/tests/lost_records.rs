@@ -83,7 +83,11 @@ fn only_the_marked_records_are_lost_also_after_a_restart() {
 fn the_records_around_marked_ones_can_be_marked_later() {
     let mut rig = rig_with_a_hole(uncached());
     assert_eq!(mark(&mut rig, "s", 1..2), Ok(()));
-    let (segment, _) = find_body(&rig.disk, b"before");
+    // The cleaner has moved the row, with a gap in the middle.
+    rig.fill_segment();
+    rig.advance_time(600_000);
+    let has_row = |file: &[u8]| file.windows(6).any(|bytes| bytes == b"before");
+    let segment = rig.shard.local_segments().find(|it| has_row(&rig.disk.segments[it])).expect("the row is live");
     rig.unreadable = Some((segment, 0..usize::MAX));
     assert!(matches!(rig.read("s", ReadStart::SeqNum(0)), Reply::Failed(Failure::Corrupt(_))));
     rig.advance_time(60_000);

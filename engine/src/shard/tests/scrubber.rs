@@ -76,8 +76,9 @@ fn readable_records_leave_an_extent_with_a_corrupt_header() {
     let (segment, at) = find_body(&rig.disk, BODY);
     rig.disk.segments.get_mut(&segment).expect("the segment exists")[at - at % 4096 + 9] ^= 1;
     scrub(&mut rig);
+    rig.fill_segment();
     rig.advance_time(600_000);
-    assert!(rig.shard.local_segments().all(|local| local != segment));
+    assert!(rig.shard.local_segments().all(|local| local != segment), "{}", rig.shard.debug_state());
     assert_eq!(rig.read_all("s", 0).len(), 1);
 }
 
