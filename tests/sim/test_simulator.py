@@ -51,6 +51,8 @@ def test_one_seed_violates_no_invariant(arguments):
         "--damage --minutes 2 --seed 1799487758053",
         # Erasure moves a row of which only another replica has the records.
         "--damage --nodes 3 --minutes 1 --seed 1799487758047",
+        # A node crashes after the cleaner has moved records that were just trimmed.
+        "--damage --nodes 3 --minutes 1 --seed 1799491027000",
         # A read cannot reach an intact frame before the repair of its chunk.
         "--damage --tier --minutes 2 --seed 1799487758122",
         # Two groups have orphans with the same ID.

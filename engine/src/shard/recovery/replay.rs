@@ -208,7 +208,8 @@ impl Replayer {
             if self.replay_frame(slot, frame, payload, *offset, lsn).is_none() {
                 self.record_inconsistency(format!("the frame at lsn {} is intact, but {UNKNOWN_FRAME}", lsn.0));
             }
-            if self.groups[slot].pending.last().is_some_and(|(op, ..)| op.deletes_data()) {
+            let is_deletion = self.groups[slot].pending.last().is_some_and(|(op, ..)| op.deletes_data());
+            if is_deletion || self.has_moved_deleted_records(slot, frame) {
                 let written_s = planted!(seconds(extent.header.written_ms), ReplayedDeletionPostponed => u32::MAX - 1);
                 self.deletions.entry(self.indexing.geometry.segment(lsn)).or_insert(written_s);
             }
@@ -258,6 +259,15 @@ impl Replayer {
             let has_streams = group.applied.streams.streams_from_slot(0).next().is_some();
             group.is_partial |= has_streams;
         }
+    }
+
+    /// Returns true if the cleaner has copied records that are deleted. It does so for a short time after a deletion,
+    /// so the copy can be in a segment that the checkpoint has not marked.
+    fn has_moved_deleted_records(&self, slot: GroupSlot, frame: &FrameHeader) -> bool {
+        let stream = || self.state[slot].applied.streams.get(frame.stream);
+        frame.kind == FrameKind::Moved
+            && frame.payload_bytes > 0
+            && stream().is_none_or(|stream| frame.first_seq_num < stream.trim_point)
     }
 
     fn replay_frame(
