@@ -120,8 +120,13 @@ impl DamageScenario<'_> {
     fn observe_verifications(&mut self) -> BTreeSet<usize> {
         let mut unverified = BTreeSet::new();
         for node in 0..self.cluster.nodes.len() {
-            let Some(stats) = self.cluster.machines(node).next().map(engine::shard::Shard::stats) else { continue };
             let known = self.oracle.verifications.entry(node).or_default();
+            let Some(stats) = self.cluster.machines(node).next().map(engine::shard::Shard::stats) else {
+                // A start resets the counters.
+                known.verified_total = 0;
+                known.unverified_evictions_total = 0;
+                continue;
+            };
             if stats.tier_verified_chunks_total > known.verified_total {
                 known.latest_us = self.cluster.now_us;
             }
