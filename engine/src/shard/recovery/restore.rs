@@ -230,12 +230,15 @@ pub fn restore(
         let owners: BTreeMap<_, _> =
             rows.iter().flat_map(|(_, stream)| stream.base_parts().map(|id| (id, stream.name.clone()))).collect();
         let mut streams = Vec::with_capacity(rows.len());
+        let mut with_duplicates = BTreeSet::new();
         for (_, mut stream) in rows {
             let first = stream.trim_point;
             let catalog_tail = stream.tail.seq_num;
             let catalog_skipped = stream.skipped.clone();
             let candidates = found.remove(&stream.id).unwrap_or_default();
-            let AdoptedRows { rows: kept, lost_count: lost, abandoned } = adopt(id, &mut stream, candidates, &losses);
+            let AdoptedRows { rows: kept, lost_count: lost, abandoned, duplicates } =
+                adopt(id, &mut stream, candidates, &losses);
+            with_duplicates.extend(duplicates.iter().map(|place| SegmentNo(place.file.0)));
             recent.restore_skips(&mut stream, &kept);
             stream.lost.truncate(stream.tail.seq_num);
             // The new log has no copies of replaced records, and may assign their sequence numbers again.
@@ -280,8 +283,9 @@ pub fn restore(
         }
         pieces.end(&mut rest);
         log.put_final_frames(term, index, &final_frames);
-        // Drop the chunks whose records are all in other chunks.
-        all.retain(|chunk| evicted.contains_key(&SegmentNo(numbers[&(id, chunk.id)])));
+        // Drop the chunks whose records are all in other chunks, unless a repair has stored them twice on purpose.
+        let is_needed = |segment| evicted.contains_key(&segment) || with_duplicates.contains(&segment);
+        all.retain(|chunk| is_needed(SegmentNo(numbers[&(id, chunk.id)])));
         all.sort_unstable_by_key(|chunk| (chunk.arrived_s, chunk.id));
         put_tiered(&mut file, id, index, &all);
     }

@@ -49,6 +49,8 @@ pub(super) struct AdoptedRows {
     pub(super) lost_count: u64,
     /// Rows after an unfinished upload, which are not restored.
     pub(super) abandoned: Vec<Row>,
+    /// The places of listed chunks with records that another listed chunk has too. Either copy may be the intact one.
+    pub(super) duplicates: Vec<FileOffset>,
 }
 
 impl Candidate {
@@ -100,9 +102,13 @@ pub(super) fn adopt(
     let listed_end = candidates.iter().filter(|it| it.is_listed).map(|it| it.row.end_seq_num).max().unwrap_or(0);
     let mut end = Position { seq_num: stream.trim_point, timestamp: 0 };
     let mut arrived_s = 0;
-    for Candidate { row, .. } in candidates {
+    let mut is_last_listed = false;
+    for Candidate { row, is_listed, .. } in candidates {
         let first = row.key.first_seq_num;
         if row.end_seq_num <= end.seq_num {
+            if is_listed && is_last_listed && row.end_seq_num > stream.trim_point {
+                adopted.duplicates.push(row.location);
+            }
             continue;
         }
         if planted!(first > end.seq_num, UploadGapIgnored => first > end.seq_num && first < listed_end) {
@@ -118,6 +124,7 @@ pub(super) fn adopt(
         // A chunk that was compacted after a restore can have one row in place of several earlier ones.
         adopted.rows.truncate(adopted.rows.partition_point(|earlier| earlier.key < row.key));
         adopted.rows.push(row);
+        is_last_listed = is_listed;
         end = Position { seq_num: row.end_seq_num, timestamp: row.last_timestamp };
         arrived_s = row.arrived_s;
     }
