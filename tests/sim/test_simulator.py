@@ -53,6 +53,10 @@ def test_one_seed_violates_no_invariant(arguments):
         "--damage --nodes 3 --minutes 1 --seed 1799487758047",
         # A node crashes after the cleaner has moved records that were just trimmed.
         "--damage --nodes 3 --minutes 1 --seed 1799491027000",
+        # A truncation cuts a row, whose first frames are intact.
+        "--damage --minutes 2 --seed 1799492390155",
+        # A restore finds records in two listed chunks, of which one is corrupt.
+        "--damage --tier --minutes 2 --seed 1799492390131",
         # A read cannot reach an intact frame before the repair of its chunk.
         "--damage --tier --minutes 2 --seed 1799487758122",
         # Two groups have orphans with the same ID.

@@ -33,6 +33,7 @@ use crate::read::raw_frames::skip_frames;
 use crate::read::start_position::resolve_start;
 use crate::read::waiters::{Waiter, Waiters};
 use crate::read::watches::Watches;
+use crate::shard::config::ShardConfig;
 use crate::shard::context::Context;
 use crate::shard::groups::group::ApplyPoint;
 use crate::shard::groups::lookup::{StreamRef, not_found, stream_deleting};
@@ -200,9 +201,11 @@ impl PendingRead {
         !std::mem::replace(&mut self.is_narrow, true)
     }
 
-    /// Makes a read that reports holes fetch its span in small pieces. Returns false if it already does, or cannot.
-    fn split(&mut self) -> bool {
-        self.mode != ReadMode::Records && !std::mem::replace(&mut self.search().is_piecewise, true)
+    /// Makes the read fetch its span in small pieces. Returns false if it already does. That is slow on a failing
+    /// device, so a client's read prefers any other copy.
+    fn split(&mut self, config: &ShardConfig) -> bool {
+        let prefers_other_copy = self.mode == ReadMode::Records && (config.membership.has_peers || config.has_tier);
+        !prefers_other_copy && !std::mem::replace(&mut self.search().is_piecewise, true)
     }
 
     /// Returns true after [`Self::split`], so that an unreadable sector costs only the records near it.
@@ -347,7 +350,9 @@ impl Reader {
                 let segment = step.log.geometry().segment(requests.start());
                 let input = match requests.into_buffers() {
                     // The unreadable sector may belong to a later record.
-                    Err(ReadFailure::Device(_) | ReadFailure::Truncated(_)) if read.narrow() || read.split() => {
+                    Err(ReadFailure::Device(_) | ReadFailure::Truncated(_))
+                        if read.narrow() || read.split(&step.cx.config) =>
+                    {
                         Ok(ReadInput::Nothing)
                     }
                     buffers => buffers.map(ReadInput::LogRanges),
