@@ -203,9 +203,15 @@ impl PendingRead {
 
     /// Makes the read fetch its span in small pieces. Returns false if it already does. That is slow on a failing
     /// device, so a client's read prefers any other copy.
-    fn split(&mut self, config: &ShardConfig) -> bool {
+    fn split(&mut self, config: &ShardConfig, reason: &str) -> bool {
         let prefers_other_copy = self.mode == ReadMode::Records && (config.membership.has_peers || config.has_tier);
-        !prefers_other_copy && !std::mem::replace(&mut self.search().is_piecewise, true)
+        if prefers_other_copy || self.search().is_piecewise {
+            return false;
+        }
+        let search = self.search();
+        search.is_piecewise = true;
+        reason.clone_into(&mut search.problem);
+        true
     }
 
     /// Returns true after [`Self::split`], so that an unreadable sector costs only the records near it.
@@ -350,8 +356,8 @@ impl Reader {
                 let segment = step.log.geometry().segment(requests.start());
                 let input = match requests.into_buffers() {
                     // The unreadable sector may belong to a later record.
-                    Err(ReadFailure::Device(_) | ReadFailure::Truncated(_))
-                        if read.narrow() || read.split(&step.cx.config) =>
+                    Err(ReadFailure::Device(reason) | ReadFailure::Truncated(reason))
+                        if read.narrow() || read.split(&step.cx.config, &reason) =>
                     {
                         Ok(ReadInput::Nothing)
                     }

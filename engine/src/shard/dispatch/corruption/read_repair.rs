@@ -40,7 +40,10 @@ impl Dispatcher {
         problem: String,
     ) {
         step.cx.stats.corrupt_reads_total += 1;
-        read.search().problem = problem;
+        // An unreadable piece looks corrupt, but the device's error says more.
+        if !read.search().is_piecewise {
+            read.search().problem = problem;
+        }
         if segment.is_none() {
             self.on_unindexed(step, &mut read);
         } else if let Some(location) = locate_next_record(step, &mut read) {
