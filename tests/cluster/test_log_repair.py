@@ -284,6 +284,43 @@ def test_a_node_with_an_unusable_log_keeps_it_until_it_has_caught_up(cluster, pa
 
 
 @pytest.mark.full
+@pytest.mark.guide("guides/restore.md", "Recover from a corrupt log")
+def test_a_majority_puts_its_quarantined_logs_back_before_the_recovery(cluster, guide, tmp_path):
+    *corrupted, intact = cluster.nodes
+    basin = RetryingBasin.create(intact.target)
+    stream = basin.create_stream(name="orders")
+    # After this many bytes, an orderly stop writes a checkpoint.
+    bodies = [f"{number:06}" * 150_000 for number in range(24)]
+    assert all(stream.append(body).status == 200 for body in bodies)
+    wait_for_replicas(cluster)
+    assert all(node.terminate() == 0 for node in cluster.nodes)
+    exchange = guide.script()
+    for node in corrupted:
+        checkpoints = {path.name: path.read_bytes() for path in node.data.glob("log/00/checkpoint*")}
+        assert checkpoints
+        for name, contents in checkpoints.items():
+            flip_bits(node.data / "log/00" / name, [len(contents) - 20])
+        node.spawn()
+        wait_until(lambda node=node: "quarantined a corrupt log" in node.log(), "the node starts", 60)
+        node.kill()
+        for name, contents in checkpoints.items():
+            (node.data / "log/00.corrupt" / name).write_bytes(contents)
+        guides.shell(exchange, tmp_path, {"/01": "/00", "DIR": node.data})
+    for node in cluster.nodes:
+        node.spawn()
+    advice = "The best copy of Raft group 0 is on node"
+    wait_until(lambda: advice in cluster.status().get("summary", ""), "the status names the best node", 60, 0.3)
+    (best,) = [node for node in cluster.nodes if f"{advice} {node.peer}" in cluster.status()["summary"]]
+
+    best.kill()
+    assert cluster.command("recover", "--metadata", "--yes", "--data", best.data).returncode == 0
+    best.spawn()
+    wait_until(lambda: cluster.try_manage("recover", "--yes", *backups.DENSE).returncode == 0, "the recovery", 120, 1)
+    cluster.wait_until_healthy()
+    assert [stream.read(seq_num=at, count=1).json()["records"][0]["body"] for at in range(24)] == bodies
+
+
+@pytest.mark.full
 def test_a_node_restores_its_identity_and_a_truncated_log_without_an_operator(cluster):
     first, _, damaged = cluster.nodes
     basin = RetryingBasin.create(first.target)
