@@ -57,6 +57,8 @@ def test_one_seed_violates_no_invariant(arguments):
         "--damage --minutes 2 --seed 1799492390155",
         # A restore finds records in two listed chunks, of which one is corrupt.
         "--damage --tier --minutes 2 --seed 1799492390131",
+        # A repeated upload writes a `LOST` frame for records of a missing chunk, which the operator then restores.
+        "--damage --tier --minutes 2 --seed 1799492390124",
         # A read cannot reach an intact frame before the repair of its chunk.
         "--damage --tier --minutes 2 --seed 1799487758122",
         # Two groups have orphans with the same ID.

@@ -37,6 +37,8 @@ pub struct Examination {
     pub is_intact: bool,
     /// The last time at which the chunk had no deleted records, in Unix seconds.
     pub(crate) purged_s: u32,
+    /// The first and the last arrival time of the chunk's records, in Unix seconds.
+    pub(crate) arrived_s: (u32, u32),
     /// False if the object has had records that it no longer names.
     pub(crate) is_complete: bool,
     pub(crate) pieces: Vec<Piece>,

@@ -47,7 +47,7 @@ impl ExaminationJob {
             covered = (stream, start.max(end_seq_num));
         }
         let purged_s = PurgeMark::of(&self.chunk, object).at_s;
-        Examination { is_intact, purged_s, is_complete, pieces, unreadable, unnamed }
+        Examination { is_intact, purged_s, arrived_s: self.chunk.arrived_s, is_complete, pieces, unreadable, unnamed }
     }
 
     /// Returns the chunks that may have records of the examined one.
@@ -104,10 +104,13 @@ impl Examination {
     pub fn subtract(&mut self, group: GroupId, rows: &[Row]) {
         for row in rows.iter().filter(|row| row.key.group == group) {
             let seq_nums = row.key.first_seq_num..row.end_seq_num;
-            self.unnamed.fill(row.key.stream, &seq_nums);
-            // A row without records may be a `LOST` frame.
-            if row.records_count > 0 {
+            // A row without records may be a `LOST` frame. A repeated upload can write one for this chunk's records.
+            let has_records = row.records_count > 0;
+            if has_records {
                 self.unreadable.fill(row.key.stream, &seq_nums);
+            }
+            if has_records || !(self.arrived_s.0..=self.arrived_s.1).contains(&row.arrived_s) {
+                self.unnamed.fill(row.key.stream, &seq_nums);
             }
         }
     }
