@@ -128,10 +128,10 @@ impl FrameSearch {
                 break;
             };
             // A single server overwrites no entry, but an interrupted write leaves frames that were never committed.
-            // Only a later extent can replace those.
+            // The next write overwrites those, unless it goes to a later segment.
             let is_complete = frame.extent_end <= current.durable_lsn
                 || current.corrupt_at.is_none_or(|corrupt_at| frame.extent_end <= corrupt_at);
-            let is_final = is_complete || self.blind_at < frame.extent_end;
+            let is_final = is_complete || self.blind_at < geometry.end(current.segment);
             let is_committed = frame.lsn > self.blind_at
                 || frame.header.kind == FrameKind::Moved
                 || (is_final && !step.cx.config.membership.has_peers);
