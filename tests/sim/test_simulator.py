@@ -59,6 +59,10 @@ def test_one_seed_violates_no_invariant(arguments):
         "--damage --tier --minutes 2 --seed 1799492390131",
         # A repeated upload writes a `LOST` frame for records of a missing chunk, which the operator then restores.
         "--damage --tier --minutes 2 --seed 1799492390124",
+        # An index table is rebuilt from the extent that a truncation has cut.
+        "--damage --minutes 2 --seed 1799496146029",
+        # The operator restores a chunk after the rebuild of a table has given its records another arrival time.
+        "--damage --tier --minutes 2 --seed 1799498215024",
         # A read cannot reach an intact frame before the repair of its chunk.
         "--damage --tier --minutes 2 --seed 1799487758122",
         # Two groups have orphans with the same ID.

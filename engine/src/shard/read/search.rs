@@ -45,6 +45,8 @@ pub(crate) struct CopySearch {
     pub(crate) is_piecewise: bool,
     pub(crate) has_queried_replicas: bool,
     pub(crate) has_read_tier: bool,
+    /// True if the chunks that the read has found are intact, but lack the record.
+    pub(crate) has_missed_in_tier: bool,
     pub(crate) has_surveyed_tier: bool,
     /// See [`Hole::silent`].
     pub(crate) silent: Vec<NodeId>,

@@ -106,6 +106,7 @@ impl Dispatcher {
             search.problem = problem;
         }
         search.has_read_tier = true;
+        search.has_missed_in_tier = reason.is_none();
         if has_skipped_local_copy {
             return self.run_read(step, read);
         }
@@ -118,7 +119,14 @@ impl Dispatcher {
             return self.indexer.on_gap_surveyed(step, result);
         }
         let Some(mut read) = self.reader.end_tier_job(step, id) else { return };
+        let checks_reach = read.mode() == ReadMode::Holes(Copies::Tier) && read.search().has_missed_in_tier;
         match result {
+            // Clients make no survey. If only that finds the records, they need a supplement where the index points.
+            Ok(Coverage::Covered(_, row))
+                if checks_reach && row.records_count > 0 && row.arrived_s != read.arrived_s() =>
+            {
+                read.search().limit_hole(Position { seq_num: row.end_seq_num, timestamp: row.last_timestamp });
+            }
             Ok(Coverage::Covered(chunk, row)) => {
                 // The index of the log knows the arrival time only roughly, so an earlier read may have missed the row.
                 let may_be_intact = !read.search().has_read_tier || read.arrived_s() != row.arrived_s;
