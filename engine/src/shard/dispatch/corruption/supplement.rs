@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use table::Row;
 use tiering::PurgeMark;
 
 use crate::format::frame::FrameHeader;
@@ -46,11 +47,8 @@ impl Dispatcher {
         let mut runs = Vec::new();
         // The gap for trimmed records must not reach the tier, as in an upload.
         for (frame, payload) in frames.iter().filter(|(it, _)| !it.is_lost() && it.end_seq_num() > stream.trim_point) {
-            let (mut row, bytes) = encode_frame(frame, payload);
-            if row.arrived_s == 0 {
-                row.arrived_s = supplement.arrived_s;
-            }
-            runs.push((row, bytes));
+            let (row, bytes) = encode_frame(frame, payload);
+            runs.push((Row { arrived_s: supplement.arrived_s, ..row }, bytes));
         }
         if !runs.is_empty() {
             let mark = PurgeMark { at_s: supplement.started_s, live_records: 0 };
