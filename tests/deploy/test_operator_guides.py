@@ -236,7 +236,7 @@ def test_a_lost_server_is_restored_from_its_tier(guide, host, new_host, s3):
 
 @pytest.mark.guide("guides/tiered-storage.md", "Enable the Standard and Express storage classes")
 @pytest.mark.guide("guides/restore.md", "Rebuild a storage class")
-def test_express_is_rebuilt_in_other_buckets(guide, host, s3):
+def test_standard_is_rebuilt_in_place_and_express_in_other_buckets(guide, host, s3):
     host.environment |= s3.environment
     # The fake S3 ignores the name of the bucket, so each zone gets a prefix.
     serve = guide.script("Enable the Standard and Express storage classes")
@@ -251,9 +251,12 @@ def test_express_is_rebuilt_in_other_buckets(guide, host, s3):
         return set(uploads[uploads.index(chunk) :]) & set(s3.bucket.keys(f"catalog/{chunk.split('/')[-2]}/"))
 
     wait_until(has_later_catalog, "a catalog lists the stream", 60)
+    host.type("millrace stream create logs-basin/audit --storage-class standard")
+    host.type("echo journaled | millrace append logs-basin/audit")
     host.type("millrace stop --data millrace-data")
     serve = serve.replace("/old-", "/new-")
     host.type(guide.script("Rebuild a storage class").replace("URL,URL,URL", serve.split()[-1]), serve)
+    assert "journaled" in host.type("millrace read logs-basin/audit")
     host.check_record()
 
 
