@@ -172,6 +172,8 @@ fn a_rebuild_does_not_wait_for_the_rest_of_a_truncated_segment() {
     rig.advance_time(20_000);
     assert_eq!(rig.shard.stats().tables_corrupt_count, 0);
     assert_eq!(bodies(&mut rig, 0), BODIES);
+    // The frame that is cut has a row again, so it is found like any corrupt record.
+    scrub(&mut rig);
     let named: Vec<_> = rig.shard.corrupt_ranges().into_iter().map(|it| (it.stream, it.state)).collect();
     assert_eq!(named, [(target("bulk").stream, RepairState::NoCopy)]);
 }

@@ -255,7 +255,10 @@ impl Dispatcher {
     fn on_copies_checked(&mut self, step: &mut Step<'_>, attempt: &Attempt, holes: &[Hole]) {
         let group = attempt.location.records.group;
         // The repair of a chunk can find intact frames that no read reaches.
-        let may_shrink = |hole: &Hole| matches!(hole.fault, Some(ChunkFault::Corrupt(chunk)) if self.repairs.chunks.is_pending((group, chunk)));
+        let may_shrink = |hole: &Hole| match hole.fault {
+            Some(ChunkFault::Corrupt(chunk)) => self.repairs.chunks.is_pending((group, chunk)),
+            Some(ChunkFault::Omitted(_)) | None => false,
+        };
         let state = if holes.iter().any(|hole| !hole.silent.is_empty()) {
             RepairState::Unanswered
         } else if holes.iter().any(may_shrink) {
