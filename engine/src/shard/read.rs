@@ -201,8 +201,10 @@ impl PendingRead {
         !std::mem::replace(&mut self.is_narrow, true)
     }
 
-    /// Makes the read fetch its span in small pieces. Returns false if it already does. That is slow on a failing
-    /// device, so a client's read prefers any other copy.
+    /// Makes the read fetch its span in small pieces, after the device error `reason`.
+    ///
+    /// Returns false if it already does, or if a client's read can use a replica or the tier instead. Many small reads
+    /// are slow on a failing device.
     fn split(&mut self, config: &ShardConfig, reason: &str) -> bool {
         let prefers_other_copy = self.mode == ReadMode::Records && (config.membership.has_peers || config.has_tier);
         if prefers_other_copy || self.search().is_piecewise {

@@ -283,7 +283,7 @@ pub fn restore(
         }
         pieces.end(&mut rest);
         log.put_final_frames(term, index, &final_frames);
-        // Drop the chunks whose records are all in other chunks, unless a repair has stored them twice on purpose.
+        // Drop the chunks whose records are all in other chunks, unless the catalog lists both copies.
         let is_needed = |segment| evicted.contains_key(&segment) || with_duplicates.contains(&segment);
         all.retain(|chunk| is_needed(SegmentNo(numbers[&(id, chunk.id)])));
         all.sort_unstable_by_key(|chunk| (chunk.arrived_s, chunk.id));

@@ -40,7 +40,7 @@ impl Dispatcher {
         problem: String,
     ) {
         step.cx.stats.corrupt_reads_total += 1;
-        // An unreadable piece looks corrupt, but the device's error says more.
+        // A piecewise read reports the device's error, which is more specific than the checksum failure that follows.
         if !read.search().is_piecewise {
             read.search().problem = problem;
         }
@@ -121,7 +121,8 @@ impl Dispatcher {
         let Some(mut read) = self.reader.end_tier_job(step, id) else { return };
         let checks_reach = read.mode() == ReadMode::Holes(Copies::Tier) && read.search().has_missed_in_tier;
         match result {
-            // Clients make no survey. If only that finds the records, they need a supplement where the index points.
+            // The reads of clients do not survey the tier, so they cannot find these records. Reporting a hole makes
+            // the repair upload a supplement with the arrival time that the index has.
             Ok(Coverage::Covered(_, row))
                 if checks_reach && row.records_count > 0 && row.arrived_s != read.arrived_s() =>
             {
