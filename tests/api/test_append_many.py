@@ -125,6 +125,14 @@ def test_an_encryption_key_applies_only_to_its_entry(account, stream):
     assert bodies(secret, {"s2-encryption-key": KEY}) == bodies(stream) == ["a"]
 
 
+def test_a_grpc_call_announces_timeouts_before_its_first_request(target, basin, stream):
+    with Call(target) as call:
+        assert ("millrace-entry-timeouts", "1") in call.response_headers()
+        append = {"basin": basin.name, "stream": stream.name, "records": [{"body": b"record"}]}
+        call.send({"id": 1, "append": append, "timeout_ms": 60_000})
+        assert next(call.results).ack.end.seq_num == 1
+
+
 def test_a_grpc_call_continues_after_a_failed_entry_and_ends_with_its_requests(target, basin, stream):
     with Call(target) as call:
         call.append(basin.stream("missing"), 1)

@@ -580,7 +580,13 @@ type AppendManyEntry struct {
 	// The key of an encrypted stream, in base64. It replaces the metadata `s2-encryption-key`.
 	EncryptionKey string `protobuf:"bytes,4,opt,name=encryption_key,json=encryptionKey,proto3" json:"encryption_key,omitempty"`
 	// A configuration in JSON, used only if the entry creates the stream. It replaces the metadata `s2-stream-config`.
-	StreamConfig  string `protobuf:"bytes,5,opt,name=stream_config,json=streamConfig,proto3" json:"stream_config,omitempty"`
+	StreamConfig string `protobuf:"bytes,5,opt,name=stream_config,json=streamConfig,proto3" json:"stream_config,omitempty"`
+	// The time for which the caller still waits, in milliseconds from the server's receipt of the request, or 0 for no
+	// limit. The server may refuse an append that it cannot complete in that time, with `rate_limited` and `no_effect`.
+	//
+	// Set it only after the response headers of this call have arrived with `millrace-entry-timeouts: 1`. Version 0.8.0
+	// lacks that header, and fails an entry that has this field.
+	TimeoutMs     uint32 `protobuf:"varint,6,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -659,6 +665,13 @@ func (x *AppendManyEntry) GetStreamConfig() string {
 		return x.StreamConfig
 	}
 	return ""
+}
+
+func (x *AppendManyEntry) GetTimeoutMs() uint32 {
+	if x != nil {
+		return x.TimeoutMs
+	}
+	return 0
 }
 
 type isAppendManyEntry_Operation interface {
@@ -1618,13 +1631,15 @@ const file_millrace_v1_records_proto_rawDesc = "" +
 	"\x06worker\x18\x01 \x01(\rR\x06worker\x12#\n" +
 	"\rworkers_count\x18\x02 \x01(\rR\fworkersCount\"K\n" +
 	"\x11AppendManyRequest\x126\n" +
-	"\aentries\x18\x01 \x03(\v2\x1c.millrace.v1.AppendManyEntryR\aentries\"\xe6\x01\n" +
+	"\aentries\x18\x01 \x03(\v2\x1c.millrace.v1.AppendManyEntryR\aentries\"\x85\x02\n" +
 	"\x0fAppendManyEntry\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x124\n" +
 	"\x06append\x18\x02 \x01(\v2\x1a.millrace.v1.AppendRequestH\x00R\x06append\x124\n" +
 	"\x06locate\x18\x03 \x01(\v2\x1a.millrace.v1.LocateRequestH\x00R\x06locate\x12%\n" +
 	"\x0eencryption_key\x18\x04 \x01(\tR\rencryptionKey\x12#\n" +
-	"\rstream_config\x18\x05 \x01(\tR\fstreamConfigB\v\n" +
+	"\rstream_config\x18\x05 \x01(\tR\fstreamConfig\x12\x1d\n" +
+	"\n" +
+	"timeout_ms\x18\x06 \x01(\rR\ttimeoutMsB\v\n" +
 	"\toperation\"M\n" +
 	"\x12AppendManyResponse\x127\n" +
 	"\aresults\x18\x01 \x03(\v2\x1d.millrace.v1.AppendManyResultR\aresults\"\xca\x01\n" +

@@ -8,6 +8,8 @@
 pub mod json;
 pub mod proto;
 
+use std::time::Duration;
+
 use bytes::Bytes;
 
 use crate::grpc::append::{AppendInput, Destination, append_request};
@@ -38,6 +40,8 @@ pub struct EntryRequest {
     pub encryption_key: Option<String>,
     /// The value that a single append has in `s2-stream-config`.
     pub stream_config: Option<String>,
+    /// The time for which the caller still waits, from the receipt of the message. It is 1 to `u32::MAX` milliseconds.
+    pub timeout: Option<Duration>,
 }
 
 /// The operation of an entry.
@@ -123,10 +127,79 @@ impl EncodedAppend {
     }
 }
 
+/// Converts the field `timeout_ms`, in which 0 means none.
+fn timeout_of(timeout_ms: u32) -> Option<Duration> {
+    (timeout_ms > 0).then(|| Duration::from_millis(timeout_ms.into()))
+}
+
 fn too_many_entries() -> ApiError {
     ApiError::new(Code::Invalid, format!("a request may have at most {ENTRIES_MAX} entries; split it"))
 }
 
 fn not_one_operation() -> ApiError {
     ApiError::new(Code::Invalid, "an entry must have exactly one of `append` and `locate`")
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message as _;
+
+    use super::*;
+    use crate::grpc::v1::append_many_entry::Operation;
+
+    fn proto_entry(timeout_ms: u32) -> Vec<u8> {
+        let operation = Some(Operation::Append(v1::AppendRequest::default()));
+        v1::AppendManyEntry { id: 1, operation, timeout_ms, ..<_>::default() }.encode_to_vec()
+    }
+
+    fn proto_request(entry: &[u8]) -> Result<EntryRequest, ApiError> {
+        let mut message = Vec::new();
+        prost::encoding::bytes::encode(1, &entry.to_vec(), &mut message);
+        proto::entries(&message).unwrap().remove(0).request
+    }
+
+    fn json_request(append_fields: &str) -> Result<EntryRequest, ApiError> {
+        let append = format!(r#"{{"records":[{{"body":"a"}}],"stream_id":"7"{append_fields}}}"#);
+        let body = format!(r#"{{"entries":[{{"id":1,"basin":"a-basin-1","stream":"a","append":{append}}}]}}"#);
+        json::entries(body.as_bytes(), Format::Raw).unwrap().remove(0).request
+    }
+
+    #[test]
+    fn timeout_is_in_milliseconds() {
+        for timeout_ms in [1, 250, u32::MAX] {
+            let expected = Some(Duration::from_millis(timeout_ms.into()));
+            assert_eq!(proto_request(&proto_entry(timeout_ms)).unwrap().timeout, expected);
+            assert_eq!(json_request(&format!(r#","timeout_ms":{timeout_ms}"#)).unwrap().timeout, expected);
+        }
+    }
+
+    #[test]
+    fn absent_or_zero_timeout_means_none() {
+        assert_eq!(proto_request(&proto_entry(0)).unwrap().timeout, None);
+        for fields in ["", r#","timeout_ms":0"#, r#","timeout_ms":null"#] {
+            assert_eq!(json_request(fields).unwrap().timeout, None, "{fields}");
+        }
+    }
+
+    #[test]
+    fn invalid_timeout_fails_only_its_entry() {
+        for value in ["-1", "1.5", r#""5""#, "4294967296"] {
+            assert_eq!(json_request(&format!(r#","timeout_ms":{value}"#)).err().unwrap().status(), 400, "{value}");
+        }
+        let mut too_large = proto_entry(0);
+        prost::encoding::uint64::encode(6, &(1 << 32), &mut too_large);
+        let mut text = proto_entry(0);
+        prost::encoding::string::encode(6, &"5".to_owned(), &mut text);
+        for entry in [too_large, text] {
+            assert_eq!(proto_request(&entry).err().unwrap().status(), 400);
+        }
+    }
+
+    #[test]
+    fn json_append_with_a_timeout_keeps_its_stream_id_in_both_stages() {
+        let EntryRequest { destination, operation, .. } = json_request(r#","timeout_ms":5"#).unwrap();
+        assert_eq!(destination.stream_id, 7);
+        let EntryOperation::Append(append) = operation else { panic!("the entry is an append") };
+        assert_eq!(append.decode(destination).unwrap().destination.stream_id, 7);
+    }
 }

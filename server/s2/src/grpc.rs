@@ -182,7 +182,7 @@ async fn handle_call(
             return call.append_session(body, encoding).map(|body| call.build_response(body));
         }
         if rpc == Rpc::AppendMany {
-            return call.append_many(body, encoding).map(|body| call.build_response(body));
+            return call.append_many(body, encoding);
         }
         let message = call.read_message(rpc, body, encoding).await?;
         if rpc.has_basin_first() && worker.services.shard_client.has_peers() {

@@ -18,6 +18,7 @@ class Call:
         self.requests = queue.SimpleQueue()
         caller = self.api.with_metadata(("authorization", f"Bearer {token}")).within(120)
         responses = caller.AppendMany(iter(self.requests.get, None))
+        self.response_headers = responses.initial_metadata
         self.results = (result for response in responses for result in response.results)
 
     def append(self, stream, *ids):

@@ -10,7 +10,7 @@ use serde_json::value::RawValue;
 
 use super::{
     ENTRIES_MAX, EncodedAppend, Entry, EntryError, EntryOperation, EntryOutput, EntryRequest, not_one_operation,
-    too_many_entries,
+    timeout_of, too_many_entries,
 };
 use crate::grpc::append::Destination;
 use crate::grpc::v1;
@@ -68,10 +68,18 @@ pub fn put_result(response: &mut Vec<u8>, id: u64, result: Result<EntryOutput, E
 pub(crate) fn schemas() -> [(&'static str, Value); 2] {
     let id = ("id", schema::u64("Identifies the entry. It must be unique within the request."));
     let required = [id.clone(), ("basin", schema::basin_name()), ("stream", schema::stream_name())];
+    let timeout = schema::u32(
+        "The time for which the caller still waits, in milliseconds from the server's receipt of the request, or 0 for \
+         no limit. The server may refuse an append that it cannot complete in that time, with 429 `rate_limited`.",
+    );
+    let append = serde_json::json!({
+        "description": "The body of a single append, with an optional timeout.",
+        "allOf": [reference("AppendInput"), { "properties": { "timeout_ms": schema::nullable(timeout) } }],
+    });
     let entry = with_optional(
         object("One operation on a stream. It has either `append` or `locate`.", required),
         [
-            ("append", reference("AppendInput")),
+            ("append", append),
             ("locate", object("Requests the stream's ID and tail. The object is empty.", [])),
             ("encryption_key", text("The key of an encrypted stream: 32 bytes in Base64.")),
             ("stream_config", reference("StreamConfigInput")),
@@ -131,9 +139,12 @@ struct IdJson {
 }
 
 /// The part of an append that admission control needs.
-#[derive(Deserialize)]
-struct StreamIdJson {
-    stream_id: JsonId,
+#[derive(Default, Deserialize)]
+#[serde(expecting = "an append, which is an object")]
+struct AdmissionJson {
+    stream_id: Option<JsonId>,
+    /// Version 0.8.0 ignores unknown fields here, but rejects them in the entry. Clients can thus send it to any node.
+    timeout_ms: Option<u32>,
 }
 
 fn entry_of(json: &str, format: Format) -> Result<Entry, ApiError> {
@@ -155,14 +166,17 @@ fn request_of(entry: EntryJson<'_>, format: Format) -> Result<EntryRequest, ApiE
         (None, Some(LocateJson {})) => EntryOperation::Locate(v1::Intent::Append.into()),
         (Some(_), Some(_)) | (None, None) => return Err(not_one_operation()),
     };
-    // The second stage reports an invalid ID.
-    let named = entry.append.and_then(|input| serde_json::from_str::<StreamIdJson>(input.get()).ok());
-    let stream_id = named.map_or(0, |named| named.stream_id.0);
+    let admission = match entry.append {
+        Some(input) => serde_json::from_str(input.get()).map_err(bad_json)?,
+        None => AdmissionJson::default(),
+    };
+    let stream_id = admission.stream_id.map_or(0, |id| id.0);
     Ok(EntryRequest {
         destination: Destination { basin: entry.basin, stream: entry.stream, stream_id },
         operation,
         encryption_key: entry.encryption_key,
         stream_config: entry.stream_config.map(|config| config.get().to_owned()),
+        timeout: admission.timeout_ms.and_then(timeout_of),
     })
 }
 

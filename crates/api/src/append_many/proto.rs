@@ -5,13 +5,16 @@ use model::varint::{Fields, Malformed, Value};
 
 use super::{
     ENTRIES_MAX, EncodedAppend, Entry, EntryError, EntryOperation, EntryOutput, EntryRequest, not_one_operation,
-    too_many_entries,
+    timeout_of, too_many_entries,
 };
 use crate::grpc::append::{Destination, text};
 use crate::grpc::status::Status;
 use crate::grpc::v1::append_many_result::Outcome;
 use crate::grpc::{decode, unknown_field, v1};
 use crate::{ApiError, Code};
+
+/// The response header with which a call announces that its entries may have `timeout_ms`. Its value is `1`.
+pub const ENTRY_TIMEOUTS_HEADER: &str = "millrace-entry-timeouts";
 
 /// Splits an `AppendManyRequest` into its entries.
 ///
@@ -67,6 +70,7 @@ fn request_of(entry: &[u8]) -> Result<EntryRequest, ApiError> {
     let mut operation = None;
     let mut encryption_key: &[u8] = &[];
     let mut stream_config: &[u8] = &[];
+    let mut timeout_ms = 0;
     for field in Fields::new(entry) {
         match field? {
             (1, _) => {}
@@ -75,7 +79,8 @@ fn request_of(entry: &[u8]) -> Result<EntryRequest, ApiError> {
             (3, Value::Bytes(message, _)) => operation = Some(locate_of(message)?),
             (4, Value::Bytes(key, _)) => encryption_key = key,
             (5, Value::Bytes(config, _)) => stream_config = config,
-            (2..=5, _) => return Err(Malformed.into()),
+            (6, Value::Varint(ms)) => timeout_ms = u32::try_from(ms).map_err(|_| Malformed)?,
+            (2..=6, _) => return Err(Malformed.into()),
             (number, _) => return Err(unknown_field("AppendManyEntry", number)),
         }
     }
@@ -86,6 +91,7 @@ fn request_of(entry: &[u8]) -> Result<EntryRequest, ApiError> {
         operation,
         encryption_key: optional(encryption_key)?,
         stream_config: optional(stream_config)?,
+        timeout: timeout_of(timeout_ms),
     })
 }
 

@@ -362,6 +362,8 @@ pub struct AppendManyEntry {
     pub encryption_key: ::prost::alloc::string::String,
     #[prost(string, tag = "5")]
     pub stream_config: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "6")]
+    pub timeout_ms: u32,
     #[prost(oneof = "append_many_entry::Operation", tags = "2, 3")]
     pub operation: ::core::option::Option<append_many_entry::Operation>,
 }

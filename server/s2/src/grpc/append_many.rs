@@ -9,7 +9,7 @@ use api::append_many::{Entry, proto};
 use api::grpc::frame::MESSAGE_BYTES_MAX;
 use api::{ApiError, Compression};
 use futures_util::{StreamExt as _, stream};
-use http::HeaderMap;
+use http::{HeaderMap, HeaderName, HeaderValue};
 use model::{Failure, Rejected, Unavailable};
 use node::auth::Access;
 use node::connection::timeouts::ClientConnection;
@@ -25,13 +25,16 @@ use crate::append::input_job::{Input, MessageFormat};
 use crate::append::many::{self, CallContext, CallInput, Message, Protocol};
 use crate::limits::{discard_body, head_bytes};
 use crate::request_body::RequestBody;
+use crate::response::HttpResponse;
+
+const ENTRY_TIMEOUTS: HeaderName = HeaderName::from_static(proto::ENTRY_TIMEOUTS_HEADER);
 
 static MESSAGES: MessageFormat<Vec<Entry>> =
     MessageFormat { bytes_max: MESSAGE_BYTES_MAX, decode: |message| proto::entries(&message) };
 
 impl GrpcCall<'_> {
-    /// Starts a multiplexed append. The response starts immediately.
-    pub(super) fn append_many(&self, body: RequestBody, encoding: Compression) -> Result<GrpcBodyState, CallError> {
+    /// Starts a multiplexed append. The response starts immediately, and announces that entries may have timeouts.
+    pub(super) fn append_many(&self, body: RequestBody, encoding: Compression) -> Result<HttpResponse, CallError> {
         let context = CallContext::new(self.single_request(), Protocol::Grpc)?;
         let budget_client = self.connection.budget_client_for(&self.access, None);
         let inputs = Inputs {
@@ -44,7 +47,9 @@ impl GrpcCall<'_> {
             is_closing: false,
         };
         let inputs = stream::unfold(Box::new(inputs), |mut inputs| async { Some((inputs.next().await?, inputs)) });
-        Ok(GrpcBodyState::AppendMany(many::start(context, inputs.boxed_local())))
+        let mut response = self.build_response(GrpcBodyState::AppendMany(many::start(context, inputs.boxed_local())));
+        response.headers_mut().insert(ENTRY_TIMEOUTS, HeaderValue::from_static("1"));
+        Ok(response)
     }
 }
 
