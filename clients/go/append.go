@@ -78,7 +78,7 @@ func (p *pendingAppend) attempt(ctx context.Context) (Ack, *Error) {
 	if len(p.request.records.data) > coalescedBytesMax {
 		return p.sendAlone(ctx, current)
 	}
-	e, failure := newEntry(entryAppendField, p.request.rest, p.request.records.data, current.encryptionKey)
+	e, failure := newEntry(ctx, entryAppendField, p.request.rest, p.request.records.data, current.encryptionKey)
 	if failure != nil {
 		return Ack{}, failure
 	}
@@ -104,7 +104,7 @@ func (p *pendingAppend) findStream(ctx context.Context, current secrets) (known 
 
 func (p *pendingAppend) locate(ctx context.Context, key streamKey) (*knownStream, *Error) {
 	request := &millracepb.LocateRequest{Basin: key.basin, Stream: key.name, Intent: millracepb.Intent_INTENT_APPEND}
-	e, failure := newEntry(entryLocateField, request, nil, key.secrets.Value().encryptionKey)
+	e, failure := newEntry(ctx, entryLocateField, request, nil, key.secrets.Value().encryptionKey)
 	if failure != nil {
 		return nil, failure
 	}
@@ -130,7 +130,7 @@ func (p *pendingAppend) exchange(ctx context.Context, token string, group uint64
 		settings.node = p.route.client.nodes.pickOther(p.failedNode)
 		settings.isLeader = settings.isLeader && settings.node == p.failedNode
 	}
-	result, failure := settings.node.multiplexer.exchange(ctx, p.route, settings, e, p.retries.attemptTimeout())
+	result, failure := settings.node.multiplexer.exchange(p.route, settings, e, p.retries.attemptTimeout())
 	admitted.release(failure)
 	p.failedNode = nil
 	if failure != nil && failure.dependsOnNode() {

@@ -13,6 +13,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
@@ -34,11 +35,15 @@ type scriptedServer struct {
 	gate chan struct{}
 	// Unless it is nil, a session sends a value to it at its first batch, and never responds.
 	frozenSessions chan struct{}
+	// If it is set, a call of AppendMany announces timeouts. Otherwise the call is like one of version 0.8.0.
+	announcesTimeouts atomic.Bool
 
 	mutex     sync.Mutex
 	script    []error
 	requests  []*millracepb.AppendRequest
 	committed []string
+	// The timeout of each append in AppendMany.
+	timeoutsMs []uint32
 }
 
 func refusal(code Code, noEffect, isRetryable bool) error {
@@ -98,6 +103,9 @@ func (s *scriptedServer) AppendSession(call millracepb.RecordService_AppendSessi
 // AppendMany never responds to an append to the stream "stalled". A scripted error without a detail ends the call.
 func (s *scriptedServer) AppendMany(call millracepb.RecordService_AppendManyServer) error {
 	s.sharedCalls.Add(1)
+	if s.announcesTimeouts.Load() {
+		call.SendHeader(metadata.Pairs(entryTimeoutsHeader, "1"))
+	}
 	for {
 		request, err := call.Recv()
 		if err != nil {
@@ -127,6 +135,9 @@ func (s *scriptedServer) runEntry(
 		result.Outcome = &millracepb.AppendManyResult_Location{Location: location}
 		return result, err
 	}
+	s.mutex.Lock()
+	s.timeoutsMs = append(s.timeoutsMs, e.TimeoutMs)
+	s.mutex.Unlock()
 	ack, err := s.Append(ctx, e.GetAppend())
 	if detail := attemptError(err, true).Detail; detail != nil {
 		failure := &millracepb.EntryError{Status: uint32(status.Code(err)), Detail: detail}

@@ -2,6 +2,7 @@ package millrace
 
 import (
 	"context"
+	"math"
 	"sync"
 	"time"
 
@@ -12,7 +13,7 @@ import (
 const (
 	// A larger batch gains little from coalescing, and would delay the entries behind it. It gets a unary call.
 	coalescedBytesMax = 64 << 10
-	// This covers the ID, tags and lengths of an entry, and the frame of its message.
+	// This covers the ID, timeout, tags and lengths of an entry, and the frame of its message.
 	entryOverheadBytes = 32
 )
 
@@ -20,10 +21,11 @@ const (
 const (
 	entriesField = 1
 
-	entryIDField     = 1
-	entryAppendField = 2
-	entryLocateField = 3
-	entryKeyField    = 4
+	entryIDField      = 1
+	entryAppendField  = 2
+	entryLocateField  = 3
+	entryKeyField     = 4
+	entryTimeoutField = 6
 )
 
 // An entry is one attempt to append to a stream or to locate it, within a [sharedCall].
@@ -32,6 +34,9 @@ type entry struct {
 	// Together, these are the encoded request. The call does not read them once the entry has its outcome.
 	records, rest []byte
 	encryptionKey string
+	// The caller's context, and its deadline if it has one.
+	ctx      context.Context
+	deadline time.Time
 
 	permit permit
 	call   *sharedCall
@@ -55,7 +60,9 @@ var freeEntries = sync.Pool{New: func() any {
 }}
 
 // newEntry rejects a request that the server could not decode, because that would fail the other entries of its call.
-func newEntry(operation protowire.Number, request proto.Message, records []byte, key string) (*entry, *Error) {
+func newEntry(
+	ctx context.Context, operation protowire.Number, request proto.Message, records []byte, key string,
+) (*entry, *Error) {
 	e := freeEntries.Get().(*entry)
 	rest, err := proto.MarshalOptions{}.MarshalAppend(e.rest[:0], request)
 	switch {
@@ -71,24 +78,27 @@ func newEntry(operation protowire.Number, request proto.Message, records []byte,
 	e.records = records
 	e.rest = rest
 	e.encryptionKey = key
+	e.ctx = ctx
+	e.deadline, _ = ctx.Deadline()
 	return e, nil
 }
 
 // wait returns once the entry has its outcome. Neither the call nor the watchdog uses it afterwards.
-func (e *entry) wait(ctx context.Context, timeout time.Duration) {
+func (e *entry) wait(timeout time.Duration) {
 	e.timeout = timeout
 	e.watchdog.conn = e.call.attempt.conn
 	e.watchdog.start(timeout, transfer{bytes: e.bytesAhead + e.size()})
 	defer e.watchdog.stop()
 	select {
 	case <-e.done:
-	case <-ctx.Done():
-		e.call.abandon(e, contextError(ctx.Err(), false))
+	case <-e.ctx.Done():
+		e.call.abandon(e, contextError(e.ctx.Err(), false))
 		<-e.done
 	}
 }
 
 func (e *entry) release() {
+	e.ctx = nil
 	e.result = entryResult{}
 	e.failure = nil
 	freeEntries.Put(e)
@@ -99,13 +109,38 @@ func (e *entry) size() int {
 	return entryOverheadBytes + len(e.records) + len(e.rest) + len(e.encryptionKey)
 }
 
-// encode adds the entry to the encoding of an AppendManyRequest.
-func (e *entry) encode(out []byte) []byte {
+// contextErr is like the context's Err, but does not depend on its timer, which fires late in a busy process.
+func (e *entry) contextErr(now time.Time) error {
+	err := e.ctx.Err()
+	if err == nil && !e.deadline.IsZero() && !now.Before(e.deadline) {
+		return context.DeadlineExceeded
+	}
+	return err
+}
+
+// remainingMs returns the time until a future deadline, or 0 if there is none. It rounds up, because 0 means no limit.
+func (e *entry) remainingMs(now time.Time) uint32 {
+	if e.deadline.IsZero() {
+		return 0
+	}
+	remaining := min(e.deadline.Sub(now), math.MaxUint32*time.Millisecond)
+	return uint32((remaining + time.Millisecond - 1) / time.Millisecond)
+}
+
+// encode adds the entry to the encoding of an AppendManyRequest. It omits a timeout of 0.
+func (e *entry) encode(out []byte, timeoutMs uint32) []byte {
 	requestSize := len(e.records) + len(e.rest)
 	size := 1 + protowire.SizeVarint(uint64(e.id)) + fieldSize(requestSize) + fieldSize(len(e.encryptionKey))
+	if timeoutMs > 0 {
+		size += 1 + protowire.SizeVarint(uint64(timeoutMs))
+	}
 	out = encodeLength(out, entriesField, size)
 	out = protowire.AppendTag(out, entryIDField, protowire.VarintType)
 	out = protowire.AppendVarint(out, uint64(e.id))
+	if timeoutMs > 0 {
+		out = protowire.AppendTag(out, entryTimeoutField, protowire.VarintType)
+		out = protowire.AppendVarint(out, uint64(timeoutMs))
+	}
 	out = append(encodeLength(out, e.operation, requestSize), e.records...)
 	out = append(out, e.rest...)
 	return append(encodeLength(out, entryKeyField, len(e.encryptionKey)), e.encryptionKey...)

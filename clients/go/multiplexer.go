@@ -1,7 +1,6 @@
 package millrace
 
 import (
-	"context"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -27,16 +26,14 @@ type multiplexer struct {
 func (m *multiplexer) isSpreading() bool { return m.waitingCount.Load() >= spreadEntriesMin }
 
 // exchange makes one attempt of an entry, and releases it. The key is in the entry, so the settings must have none.
-func (m *multiplexer) exchange(
-	ctx context.Context, r *route, settings callSettings, e *entry, timeout time.Duration,
-) (entryResult, *Error) {
+func (m *multiplexer) exchange(r *route, settings callSettings, e *entry, timeout time.Duration) (entryResult, *Error) {
 	defer e.release()
 	m.waitingCount.Add(1)
 	defer m.waitingCount.Add(-1)
 	if failure := m.submit(r, settings, e); failure != nil {
 		return entryResult{}, failure
 	}
-	e.wait(ctx, timeout)
+	e.wait(timeout)
 	if e.result.hasAck {
 		taken := path{r, settings.node, e.call.attempt.conn}
 		taken.recordLeader(e.result.leader)

@@ -31,8 +31,14 @@ func heldClient(t *testing.T, server *scriptedServer) (*Client, chan struct{}) {
 }
 
 func submitAppend(t *testing.T, client *Client, stream string, bodyBytes int) (*sharedCall, *entry) {
+	return submitAppendWith(t.Context(), t, client, stream, bodyBytes)
+}
+
+func submitAppendWith(
+	ctx context.Context, t *testing.T, client *Client, stream string, bodyBytes int,
+) (*sharedCall, *entry) {
 	records := encodeRecord(nil, filledRecord(1, bodyBytes))
-	e, failure := newEntry(entryAppendField, &millracepb.AppendRequest{Stream: stream}, records, "")
+	e, failure := newEntry(ctx, entryAppendField, &millracepb.AppendRequest{Stream: stream}, records, "")
 	expect(t, failure, nil)
 	settings := client.route.settings(secrets{}, true)
 	expect(t, settings.node.multiplexer.submit(client.route, settings, e), nil)
@@ -105,7 +111,7 @@ func TestCallsOfManyTokensEndSooner(t *testing.T) {
 		isShort := call.idleTime() == shortCallIdleTime
 		call.owner.mutex.Unlock()
 		expect(t, isShort, tokensCount > keptSettingsMax)
-		e, _ := newEntry(entryAppendField, &millracepb.AppendRequest{}, nil, "")
+		e, _ := newEntry(t.Context(), entryAppendField, &millracepb.AppendRequest{}, nil, "")
 		settings := client.route.settings(secrets{token: strconv.Itoa(tokensCount)}, true)
 		expect(t, call.owner.submit(client.route, settings, e), nil)
 	}

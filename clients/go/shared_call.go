@@ -2,6 +2,8 @@ package millrace
 
 import (
 	"runtime"
+	"slices"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
@@ -23,6 +25,9 @@ const (
 	// An application can have a token for each of its users. Beyond this many settings, calls are closed sooner.
 	keptSettingsMax   = 64
 	shortCallIdleTime = 20 * time.Millisecond
+
+	// With this response header, a call announces that its entries may have timeouts. Version 0.8.0 rejects them.
+	entryTimeoutsHeader = "millrace-entry-timeouts"
 )
 
 // A sharedCall is one call of AppendMany. One goroutine sends whatever is queued, and another receives the results.
@@ -32,6 +37,8 @@ type sharedCall struct {
 	attempt  *attempt
 	// Holds a value if the sender may have work.
 	wake chan struct{}
+	// True once the response headers have announced timeouts. Behind a proxy, the next call may reach another version.
+	acceptsTimeouts atomic.Bool
 
 	// The owner's mutex guards the remaining fields.
 	idleTimer *time.Timer
@@ -57,6 +64,9 @@ func (c *sharedCall) run() {
 	call, err := millracepb.NewRecordServiceClient(c.attempt.conn).AppendMany(c.attempt.ctx)
 	if err == nil {
 		go c.sendEntries(call)
+		// If the call fails, RecvMsg returns the reason.
+		header, _ := call.Header()
+		c.acceptsTimeouts.Store(slices.Contains(header[entryTimeoutsHeader], "1"))
 	}
 	var results decodedResults
 	for err == nil {
@@ -93,24 +103,16 @@ func (c *sharedCall) sendEntries(call grpc.ClientStream) {
 func (c *sharedCall) nextMessage() (message *recordBuffer, isSealed bool) {
 	c.owner.mutex.Lock()
 	defer c.owner.mutex.Unlock()
+	now := time.Now()
 	first := c.sentCount
-	size := 0
-	for _, e := range c.entries[first:] {
-		if e != nil {
-			if size+e.size() > coalescedMessageBytesMax {
-				break
-			}
-			size += e.size()
-		}
-		c.sentCount++
-	}
+	size := c.takeUnsent(now)
 	if size == 0 {
 		return nil, c.isSealed
 	}
 	message = newRecordBuffer(size)
 	for _, e := range c.entries[first:c.sentCount] {
 		if e != nil {
-			message.data = e.encode(message.data)
+			message.data = e.encode(message.data, c.timeoutMs(e, now))
 		}
 	}
 	return message, c.isSealed
@@ -221,6 +223,34 @@ func (c *sharedCall) add(e *entry) {
 	c.waitingBytes += e.size()
 	c.attempt.conn.entries.Add(1)
 	c.wakeSender()
+}
+
+// takeUnsent counts the entries of one message as sent, and returns their size. It fails those whose contexts have
+// ended, because their callers may not have run since.
+func (c *sharedCall) takeUnsent(now time.Time) (size int) {
+	for ; c.sentCount < len(c.entries); c.sentCount++ {
+		e := c.entries[c.sentCount]
+		if e == nil {
+			continue
+		}
+		if err := e.contextErr(now); err != nil {
+			c.fail(e, contextError(err, true))
+			continue
+		}
+		if size+e.size() > coalescedMessageBytesMax {
+			break
+		}
+		size += e.size()
+	}
+	return size
+}
+
+// timeoutMs returns the timeout to send with an entry, or 0 for none.
+func (c *sharedCall) timeoutMs(e *entry, now time.Time) uint32 {
+	if !c.acceptsTimeouts.Load() {
+		return 0
+	}
+	return e.remainingMs(now)
 }
 
 // fail gives an entry its own copy of the failure. An entry that has not been sent never will be.
