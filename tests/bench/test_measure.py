@@ -13,6 +13,8 @@ from harness.servers.millrace_process import ROOT, binary
 SCRIPT = ROOT / "benches/scripts/measure"
 NAMES = list(runpy.run_path(str(SCRIPT))["MEASUREMENTS"])
 SMALL = ["--repeat", "1", "--scale", "0.01"]
+SHORT = ["--repeat", "1", "--seconds", "0.5", "--streams", "100"]
+SMALL_SERVERS = ["--", "--segment-bytes", "16MiB", "--raft-groups", "12"]
 COMPARE = ["compare", binary(), binary()]
 COUNTS = [*COMPARE, "--counts", "--old-source", ROOT, "--only"]
 # The arguments, and the number of rows. Instructions and system calls are left out: they need valgrind and perf.
@@ -23,6 +25,8 @@ RUNS = {
     "count-allocations": ([*COUNTS, "allocations"], 1),
     "count-switches": ([*COUNTS, "switches"], 2),
     "count-idle-messages": ([*COUNTS, "idle-messages"], 1),
+    "overload": (["overload", *SHORT, *SMALL_SERVERS], 19),
+    "append-path": (["append-path", *SHORT, *SMALL_SERVERS], 54),
     "many-streams": (["many-streams", *SMALL, "--only", "single"], 4),
     "million-streams": (["million-streams", *SMALL], 7),
     "consumers": (["consumers", *SMALL], 9),

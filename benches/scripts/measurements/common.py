@@ -15,6 +15,8 @@ import time
 from harness.servers.millrace_process import ROOT, Millrace, binary, wait_until
 
 MIB = 1 << 20
+# A new cluster spreads its leaders a few seconds after its first elections.
+LEADERS_QUIET_SECONDS = 4
 
 
 class Settings(argparse.Namespace):
@@ -54,6 +56,16 @@ class Parser(argparse.ArgumentParser):
 
     def parse(self, arguments):
         return self.parse_args(arguments, Settings())
+
+    def parse_with_binaries(self, arguments):
+        """Parses `[[OLD] NEW] [OPTIONS] [-- SERVE_OPTIONS]`, which adds the settings `binaries` and `serve_options`."""
+        self.add_argument("binaries", nargs="*", type=executable)
+        end = arguments.index("--") if "--" in arguments else len(arguments)
+        settings = self.parse(arguments[:end])
+        settings.serve_options = arguments[end + 1 :]
+        if len(settings.binaries) > 2:
+            self.error("give one binary, or an old and a new one")
+        return settings
 
     def select(self, text):
         names = text.split(",")
@@ -153,6 +165,27 @@ def wait_until_prepared(*servers, quiet_seconds=2):
         return written() - before < MIB
 
     wait_until(is_quiet, "the segments are prepared", 600)
+
+
+def wait_until_leaders_are_spread(*nodes):
+    def count_changes():
+        return sum(node.metric("millrace_shard_leaders_changed_total") for node in nodes)
+
+    def keep_their_leaders():
+        before = count_changes()
+        time.sleep(LEADERS_QUIET_SECONDS)
+        return count_changes() == before
+
+    wait_until(keep_their_leaders, "the leaders are spread", 120)
+
+
+def switches_by_thread(server):
+    """Returns the voluntary context switches of each thread, including the kernel's threads for io_uring."""
+    counts = {}
+    for thread in pathlib.Path(f"/proc/{server.pid}/task").iterdir():
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            counts[thread] = int((thread / "status").read_text().split("\nvoluntary_ctxt_switches:")[1].split()[0])
+    return counts
 
 
 def bench(scenario, *arguments, seconds, repeat=1, program=None):

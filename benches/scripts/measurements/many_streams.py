@@ -8,9 +8,7 @@ same engine and as many streams, but each request has only one response.
 import collections
 import contextlib
 import os
-import shutil
 
-from harness.clients.official_clients import adopt_go_client, go_module
 from measurements import common
 from measurements.competitors import systems
 from measurements.competitors.comparison import progress, run_load, wait_for_quiet_disk
@@ -35,21 +33,8 @@ def main(arguments):
     versions = [Version("New", common.prepare_server(), systems.LOAD)]
     if settings.old:
         binary, source = settings.old
-        versions.append(Version("Old", common.executable(binary), build_old_load(os.path.abspath(source))))
+        versions.append(Version("Old", common.executable(binary), systems.build_old_load(source)))
     common.print_table(["Workload", "Nodes", "Version", *RESULTS.values()], rows(settings, versions))
-
-
-def build_old_load(source):
-    for suffix in ("mod", "sum"):
-        shutil.copy(systems.LOAD_SOURCE / f"go.{suffix}", systems.TOOLS / f"old.{suffix}")
-    module = systems.TOOLS / "old.mod"
-    client = systems.TOOLS / "old-client"
-    shutil.rmtree(client, ignore_errors=True)
-    shutil.copytree(f"{source}/clients/go", client)
-    adopt_go_client(client)
-    common.output("go", "mod", "edit", f"-replace={go_module()}={client}", module)
-    systems.build_load(systems.TOOLS / "old-load", f"-modfile={module}")
-    return systems.TOOLS / "old-load"
 
 
 def rows(settings, versions):

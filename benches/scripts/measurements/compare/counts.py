@@ -3,7 +3,6 @@
 Each function of `COUNTS` takes a `Version` and an empty directory, and yields pairs of a label and a count.
 """
 
-import contextlib
 import pathlib
 import sys
 import time
@@ -12,7 +11,17 @@ from harness.clients.official_clients import ANY_STREAM, one_group_cluster
 from harness.servers.millrace_cluster import Cluster, RetryingBasin
 from harness.servers.millrace_drives import SMALL
 from harness.servers.millrace_process import Millrace
-from measurements.common import MIB, cores, disk_bytes, new_folder, output, print_table, quantity, wait_until_prepared
+from measurements.common import (
+    MIB,
+    cores,
+    disk_bytes,
+    new_folder,
+    output,
+    print_table,
+    quantity,
+    switches_by_thread,
+    wait_until_prepared,
+)
 
 from .version import HERE, Version
 
@@ -156,15 +165,6 @@ def switches(version, folder):
                 version.load(mode, stream, appends_count)
                 total += sum(count - before.get(thread, 0) for thread, count in switches_by_thread(server).items())
             yield f"lone {label} in Go, eight workers: context switches", total / LONE_APPENDS_COUNT
-
-
-def switches_by_thread(server):
-    """Returns the voluntary context switches of each thread, including the kernel's threads for io_uring."""
-    counts = {}
-    for thread in pathlib.Path(f"/proc/{server.pid}/task").iterdir():
-        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-            counts[thread] = int((thread / "status").read_text().split("\nvoluntary_ctxt_switches:")[1].split()[0])
-    return counts
 
 
 def idle_messages(_, folder):

@@ -123,7 +123,11 @@ def run_load(*arguments, program=systems.LOAD):
     result = subprocess.run([program, *arguments], capture_output=True, text=True, check=False)
     if result.returncode != 0:
         raise LoadError(result.stderr.strip()[-300:])
-    return {name: float(value) for name, value in map(str.split, result.stdout.splitlines())}
+    return parse_results(result.stdout)
+
+
+def parse_results(text):
+    return {name: float(value) for name, value in map(str.split, text.splitlines())}
 
 
 class Comparison:

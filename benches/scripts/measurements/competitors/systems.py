@@ -11,6 +11,7 @@ A system is a context manager that runs one node or three, which reach each othe
 """
 
 import contextlib
+import itertools
 import json
 import os
 import pathlib
@@ -20,9 +21,10 @@ import socket
 import subprocess
 import sys
 
+from harness.clients.official_clients import adopt_go_client, go_module
 from harness.kafka.apache_kafka import PRODUCTION, VERSION, ApacheKafka
 from harness.kafka.kafka_clients import Clients
-from harness.kafka.kafka_servers import SERVER_DEFAULTS, KafkaCluster, KafkaNode
+from harness.kafka.kafka_servers import SERVER_DEFAULTS, KafkaCluster, KafkaNode, with_defaults
 from harness.protocols import raw_http
 from harness.servers.millrace_process import ROOT, binary, evict_from_page_cache, free_port, wait_until
 from measurements.common import output, prepare_server
@@ -139,8 +141,10 @@ class Millrace(System):
 
     clients = {"Millrace, gRPC": "grpc", "Millrace, S2 API": "s2", "Millrace, Kafka API": "kafka"}
 
-    def __init__(self, folder, count, network):
-        self.server = (KafkaNode if count == 1 else KafkaCluster)(folder, arguments=SERVER_DEFAULTS)
+    def __init__(self, folder, count, network, serve_options=()):
+        defaults = dict(itertools.batched(SERVER_DEFAULTS, 2, strict=True))
+        arguments = with_defaults(serve_options, defaults, folder, tier=False)
+        self.server = (KafkaNode if count == 1 else KafkaCluster)(folder, arguments=arguments)
         self.nodes = [self.server] if count == 1 else self.server.nodes
         if count > 1:
             for node in self.nodes:
@@ -299,6 +303,20 @@ def prepare():
 
 def build_load(path, *flags):
     build_go(path, *flags, ".")
+
+
+def build_old_load(source):
+    """Builds the load generator with the Go client of another source tree, and returns its path."""
+    for suffix in ("mod", "sum"):
+        shutil.copy(LOAD_SOURCE / f"go.{suffix}", TOOLS / f"old.{suffix}")
+    module = TOOLS / "old.mod"
+    client = TOOLS / "old-client"
+    shutil.rmtree(client, ignore_errors=True)
+    shutil.copytree(f"{source}/clients/go", client)
+    adopt_go_client(client)
+    output("go", "mod", "edit", f"-replace={go_module()}={client}", module)
+    build_load(TOOLS / "old-load", f"-modfile={module}")
+    return TOOLS / "old-load"
 
 
 def build_go(path, *arguments):

@@ -4,13 +4,12 @@ import contextlib
 import functools
 import itertools
 import os
-import time
 
 from harness.kafka.kafka_servers import KafkaCluster, KafkaNode
 from harness.protocols import raw_grpc, raw_http
 from harness.servers.millrace_cluster import RetryingBasin
 from harness.servers.millrace_process import wait_until
-from measurements.common import MIB, new_folder
+from measurements.common import MIB, new_folder, wait_until_leaders_are_spread
 
 ROOT_TOKEN = "the-root-token-of-this-benchmark"
 BASIN = "interference"
@@ -25,8 +24,6 @@ FLAGS = {
     "--cache-bytes-max": "16MiB",
 }
 BATCHES_IN_FLIGHT = 4
-# A new cluster spreads its leaders a few seconds after its first elections.
-LEADERS_QUIET_SECONDS = 4
 # The statuses of an overloaded server, after which a client tries again.
 REJECTED = (429, 502, 503)
 
@@ -74,12 +71,7 @@ class Deployment:
         self.cleanup.enter_context(self.servers)
         self.basin(self.nodes[0]).create_basin(name=BASIN)
         if self.nodes_count > 1:
-            wait_until(self.keeps_its_leaders, "the leaders are spread", 120)
-
-    def keeps_its_leaders(self):
-        changes_count = self.metric("millrace_shard_leaders_changed_total")
-        time.sleep(LEADERS_QUIET_SECONDS)
-        return self.metric("millrace_shard_leaders_changed_total") == changes_count
+            wait_until_leaders_are_spread(*self.nodes)
 
     @property
     def nodes(self):

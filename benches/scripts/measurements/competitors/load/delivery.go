@@ -31,6 +31,7 @@ func consumer(perSecond int) func(context.Context, streamSet, options) (results,
 	return func(ctx context.Context, target streamSet, settings options) (results, error) {
 		var all audience
 		all.add(ctx, target.consume, streamsCount)
+		all.awaitTail()
 		return all.measure(perSecond, settings.duration, func(record []byte) error {
 			return target.append(ctx, rand.N(streamsCount), record)
 		})
@@ -47,6 +48,7 @@ func fanOut(ctx context.Context, target stream, settings options) (results, erro
 		}
 		all.add(ctx, reader.follow, 1)
 	}
+	all.awaitTail()
 	// The low rate needs a longer measurement.
 	return all.measure(fanOutAppendsPerSecond, 4*settings.duration, func(record []byte) error {
 		return target.append(ctx, [][]byte{record})
@@ -59,7 +61,8 @@ type audience struct {
 	// These count the readers that have not reached the tail, and the deliveries that have not arrived.
 	catchingUp, undelivered sync.WaitGroup
 	plan                    atomic.Pointer[schedule]
-	measured                latencies
+	// The times until each delivery, and until each acknowledgement.
+	measured, acknowledged latencies
 }
 
 // add starts a reader, which reaches the tail after storedCount records.
@@ -92,17 +95,25 @@ func (a *audience) recordDelivery(number int) {
 	a.undelivered.Done()
 }
 
-// measure sends records in an open loop once all readers are at the tail, and returns the latency of the deliveries.
-func (a *audience) measure(perSecond int, duration time.Duration, send func(record []byte) error) (results, error) {
+// awaitTail returns when all readers are at the tail.
+func (a *audience) awaitTail() {
 	a.catchingUp.Wait()
 	time.Sleep(settlingTime)
+}
+
+// measure sends records in an open loop, and returns the latency of the deliveries. It must follow awaitTail.
+func (a *audience) measure(perSecond int, duration time.Duration, send func(record []byte) error) (results, error) {
 	plan := newSchedule(perSecond, duration)
 	a.plan.Store(&plan)
 	a.undelivered.Add(plan.count * a.readersCount)
 	err := plan.run(func(number int) error {
 		record := bytes.Clone(nextRecord())
 		binary.BigEndian.PutUint32(record[copy(record, marker):], uint32(number))
-		return send(record)
+		err := send(record)
+		if plan.isMeasured(number) {
+			a.acknowledged.add(time.Since(plan.dueAt(number)))
+		}
+		return err
 	})
 	if err != nil {
 		return nil, err

@@ -7,6 +7,7 @@ import (
 	"context"
 	"fmt"
 	"sync"
+	"sync/atomic"
 
 	millrace "millrace.example/clients/go"
 )
@@ -114,6 +115,16 @@ func createStreams(ctx context.Context, settings options) (func(index int) *mill
 func (g *grpcSet) append(ctx context.Context, index int, record []byte) error {
 	_, err := g.handle(index).Append(ctx, millrace.Record{Body: record})
 	return err
+}
+
+func (g *grpcSet) countRecords(ctx context.Context) (int64, error) {
+	var count atomic.Int64
+	err := forEach(streamsCount, func(index int) error {
+		tail, err := g.handle(index).CheckTail(ctx)
+		count.Add(int64(tail.SeqNum))
+		return err
+	})
+	return count.Load(), err
 }
 
 func (g *grpcSet) consume(ctx context.Context, receive func([]byte)) error {

@@ -2,6 +2,7 @@
 // proxy. ../run.py runs it.
 //
 //	load -client NAME -addresses HOST:PORT,... -stream NAME -workload NAME [-duration 1s] [-kill PID] [-watch PID,...]
+//		[-streams 10000] [-rate 100] [-deadline 100ms] [-pause]
 //	load proxy DELAY LISTEN=TARGET...
 //	load round-trip PROXY TARGET
 package main
@@ -10,6 +11,7 @@ import (
 	"context"
 	"flag"
 	"fmt"
+	"io"
 	"log"
 	"maps"
 	"os"
@@ -48,6 +50,21 @@ type options struct {
 	victim int
 	// The IDs of the processes whose CPU time a workload reports.
 	watched []string
+	// The appends per second of the open loops that have no fixed rate.
+	rate int
+	// The time after which the flood workload gives up on an append, or 0.
+	deadline time.Duration
+	// Whether awaitStart waits.
+	pauses bool
+}
+
+// awaitStart lets the caller act between the preparation of a workload and its measurement. With -pause, it prints
+// "ready", and waits until the standard input ends.
+func (o options) awaitStart() {
+	if o.pauses {
+		fmt.Println("ready")
+		_, _ = io.Copy(io.Discard, os.Stdin)
+	}
 }
 
 // A client has functions that open a new connection, and create the streams that do not exist.
@@ -73,21 +90,25 @@ type results map[string]float64
 type workload func(context.Context, options) (results, error)
 
 var workloads = map[string]workload{
-	"sequential":     onStream(sequential),
-	"scheduled-200":  onStream(scheduled(200)),
-	"scheduled-1000": onStream(scheduled(1000)),
-	"writers":        onStream(writers),
-	"bulk":           onStream(bulk),
-	"failover":       onStream(failover),
-	"interleave":     onStream(interleave),
-	"catch-up":       onStream(catchUp),
-	"fan-out":        onStream(fanOut),
-	"populate":       onSet(populate),
-	"spread":         onSet(spread(spreadWritersCount)),
-	"spread-4096":    onSet(spread(writersMax)),
-	"first-appends":  firstAppends,
-	"consumer":       onSet(consumer(1000)),
-	"consumer-200":   onSet(consumer(200)),
+	"sequential":       onStream(sequential),
+	"scheduled-200":    onStream(scheduled(200)),
+	"scheduled-1000":   onStream(scheduled(1000)),
+	"writers":          onStream(writers),
+	"bulk":             onStream(bulk),
+	"failover":         onStream(failover),
+	"interleave":       onStream(interleave),
+	"catch-up":         onStream(catchUp),
+	"fan-out":          onStream(fanOut),
+	"populate":         onSet(populate),
+	"spread":           onSet(spread(spreadWritersCount)),
+	"spread-4096":      onSet(spread(writersMax)),
+	"spread-scheduled": onSet(spreadScheduled),
+	"flood":            onSet(flood),
+	"bystander":        onSet(bystander),
+	"idle":             idle,
+	"first-appends":    firstAppends,
+	"consumer":         onSet(consumer(1000)),
+	"consumer-200":     onSet(consumer(200)),
 }
 
 func main() {
@@ -116,10 +137,14 @@ func measure() (results, error) {
 	clientName := flag.String("client", "", fmt.Sprint("one of ", slices.Sorted(maps.Keys(clients))))
 	workloadName := flag.String("workload", "", fmt.Sprint("one of ", slices.Sorted(maps.Keys(workloads))))
 	addresses := flag.String("addresses", "", "addresses of the nodes, with the leader first")
-	watched := flag.String("watch", "self", "IDs of the processes whose CPU time is reported")
+	watched := flag.String("watch", "0", "IDs of the processes whose CPU time is reported; 0 is this one")
 	flag.StringVar(&settings.stream, "stream", "", "name of the stream, or of the set of streams")
 	flag.DurationVar(&settings.duration, "duration", time.Second, "duration of the measurement")
 	flag.IntVar(&settings.victim, "kill", 0, "process ID of the leader, for the failover workload")
+	flag.IntVar(&streamsCount, "streams", streamsCount, "number of streams in a set")
+	flag.IntVar(&settings.rate, "rate", 100, "appends per second of spread-scheduled, flood and bystander")
+	flag.DurationVar(&settings.deadline, "deadline", 0, "deadline of each append of the flood workload")
+	flag.BoolVar(&settings.pauses, "pause", false, "print `ready` before measuring, and wait for the end of the input")
 	flag.Parse()
 	settings.addresses = strings.Split(*addresses, ",")
 	settings.watched = strings.Split(*watched, ",")

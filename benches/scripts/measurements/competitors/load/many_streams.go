@@ -11,8 +11,10 @@ import (
 	"time"
 )
 
+// The number of streams in a set. Only -streams changes it.
+var streamsCount = 10_000
+
 const (
-	streamsCount       = 10_000
 	spreadWritersCount = 256
 	// The number of writers in the workload with a deep backlog.
 	writersMax = 4096
@@ -41,6 +43,31 @@ func spread(writersCount int) func(context.Context, streamSet, options) (results
 	}
 }
 
+// spreadScheduled measures an open loop of appends to random streams, from the time at which each append was due.
+func spreadScheduled(ctx context.Context, target streamSet, settings options) (results, error) {
+	writeFor := func(duration time.Duration, measured *latencies) error {
+		plan := newScheduleWithoutWarmup(settings.rate, duration)
+		return plan.run(func(number int) error {
+			err := target.append(ctx, rand.N(streamsCount), nextRecord())
+			measured.add(time.Since(plan.dueAt(number)))
+			return err
+		})
+	}
+	if err := writeFor(warmup(settings.duration), &latencies{}); err != nil {
+		return nil, err
+	}
+	return measureAppends(settings, func(measured *latencies) error { return writeFor(settings.duration, measured) })
+}
+
+// idle measures the CPU time of servers that have no client.
+func idle(_ context.Context, settings options) (results, error) {
+	settings.awaitStart()
+	before := cpuTime(settings.watched)
+	time.Sleep(settings.duration)
+	used := cpuTime(settings.watched) - before
+	return results{"cpu_us_per_second": float64(used.Microseconds()) / settings.duration.Seconds()}, nil
+}
+
 // firstAppends measures the first append of a new client to each stream.
 func firstAppends(ctx context.Context, settings options) (results, error) {
 	target, err := settings.client.openSet(ctx, settings)
@@ -61,8 +88,9 @@ func timedAppend(ctx context.Context, target streamSet, index int, measured *lat
 
 // measureAppends returns the rate and the latency of the appends that write makes, and the CPU time for each.
 func measureAppends(settings options, write func(*latencies) error) (results, error) {
+	settings.awaitStart()
 	var measured latencies
-	self := []string{"self"}
+	self := []string{"0"}
 	serverBefore, clientBefore := cpuTime(settings.watched), cpuTime(self)
 	start := time.Now()
 	if err := write(&measured); err != nil {
@@ -72,6 +100,7 @@ func measureAppends(settings options, write func(*latencies) error) (results, er
 	server, client := cpuTime(settings.watched)-serverBefore, cpuTime(self)-clientBefore
 	count := float64(len(measured.values))
 	found := measured.percentiles()
+	found["appends"] = count
 	found["appends_per_second"] = count / elapsed.Seconds()
 	found["cpu_us"] = float64(server.Microseconds()) / count
 	found["client_cpu_us"] = float64(client.Microseconds()) / count

@@ -3,18 +3,17 @@
 package main
 
 import (
-	"bytes"
 	"cmp"
 	"crypto/rand"
 	"log"
-	"os"
 	"slices"
 	"strconv"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"syscall"
 	"time"
+
+	"golang.org/x/sys/unix"
 )
 
 const recordBytes = 1024
@@ -53,9 +52,15 @@ type schedule struct {
 }
 
 func newSchedule(perSecond int, duration time.Duration) schedule {
+	plan := newScheduleWithoutWarmup(perSecond, duration)
+	plan.warmupCount = int(warmup(duration) / plan.interval)
+	plan.count += plan.warmupCount
+	return plan
+}
+
+func newScheduleWithoutWarmup(perSecond int, duration time.Duration) schedule {
 	interval := time.Second / time.Duration(perSecond)
-	warmupCount := int(warmup(duration) / interval)
-	return schedule{time.Now(), interval, warmupCount + max(1, int(duration/interval)), warmupCount}
+	return schedule{start: time.Now(), interval: interval, count: max(1, int(duration/interval))}
 }
 
 func (s schedule) dueAt(number int) time.Time { return s.start.Add(time.Duration(number) * s.interval) }
@@ -103,19 +108,20 @@ func (l *latencies) percentiles() results {
 	return results{"p50_ms": ms(50), "p99_ms": ms(99)}
 }
 
-// cpuTime returns the user and system time of these processes so far. See proc_pid_stat(5).
+// cpuTime returns the user and system time of these processes so far. The ID 0 means this process.
 func cpuTime(processIDs []string) (total time.Duration) {
-	const tick = 10 * time.Millisecond
-	for _, id := range processIDs {
-		stat, err := os.ReadFile("/proc/" + id + "/stat")
+	for _, text := range processIDs {
+		id, err := strconv.Atoi(text)
 		if err != nil {
 			log.Fatal(err)
 		}
-		afterName := strings.Fields(string(stat[bytes.LastIndexByte(stat, ')')+1:]))
-		for _, field := range afterName[11:13] {
-			ticks, _ := strconv.Atoi(field)
-			total += time.Duration(ticks) * tick
+		// This is the result of clock_getcpuclockid(3). The times in /proc have a resolution of only 10 ms.
+		clock := int32(^id<<3 | 2)
+		var used unix.Timespec
+		if err := unix.ClockGettime(clock, &used); err != nil {
+			log.Fatalf("cannot read the CPU time of process %d: %v", id, err)
 		}
+		total += time.Duration(used.Nano())
 	}
 	return total
 }

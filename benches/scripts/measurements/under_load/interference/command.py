@@ -24,7 +24,7 @@ import os
 import subprocess
 import sys
 
-from measurements.common import Parser, executable, positive, prepare_server
+from measurements.common import Parser, positive, prepare_server
 
 from . import report
 from .activity import Activity
@@ -56,17 +56,12 @@ def parse_arguments(words):
     names = [activity.name for activity in ACTIVITIES]
     parser = Parser("interference", __doc__, repeat=1, parts=names, is_scalable=False, writes_files=True)
     add = parser.add_argument
-    add("binaries", nargs="*", type=executable)
     add("--nodes", type=int, choices=(1, 3), help="measure only this topology")
     add("--seconds", type=positive(float), default=5, help="time of a run; tier, join and rebuild run to their end")
     add("--stored-mib", type=positive(int), default=256, help="scales the data of the activities (default: 256)")
     add("--bucket-dir", default="/dev/shm", help="parent of the tier and the backups, on another device than --dir")
     add("--render", action="store_true", help="only make the table and the chart again from the JSON in --out")
-    end = words.index("--") if "--" in words else len(words)
-    settings = parser.parse(words[:end])
-    settings.serve_options = words[end + 1 :]
-    if len(settings.binaries) > 2:
-        parser.error("give one binary, or an old and a new one")
+    settings = parser.parse_with_binaries(words)
     if not selected(settings):
         parser.error("these activities need three nodes")
     return settings

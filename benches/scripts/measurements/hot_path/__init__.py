@@ -1,0 +1,1 @@
+"""The measurements of what an append costs, and of how appends behave under overload."""

@@ -1,0 +1,104 @@
+"""New servers for one run, and the processes of competitors/load that append to them."""
+
+import contextlib
+import dataclasses
+import pathlib
+import subprocess
+import tempfile
+from collections.abc import Iterator, Sequence
+from typing import IO
+
+from measurements import common
+from measurements.competitors import systems
+from measurements.competitors.comparison import LoadError, parse_results
+
+from .versions import Version
+
+
+@dataclasses.dataclass
+class Load:
+    """A load generator that has prepared its streams, and waits for `start`."""
+
+    process: subprocess.Popen[str]
+    log: IO[str]
+
+    def start(self) -> None:
+        assert self.process.stdin
+        self.process.stdin.close()
+
+    def results(self) -> dict[str, float]:
+        """Waits for the end of the load, and returns its results by name."""
+        assert self.process.stdout
+        output = self.process.stdout.read()
+        if self.process.wait() != 0:
+            self.log.seek(0)
+            raise LoadError(self.log.read().strip()[-1000:])
+        return parse_results(output)
+
+    def run(self) -> dict[str, float]:
+        self.start()
+        return self.results()
+
+
+@contextlib.contextmanager
+def prepare_load(program: pathlib.Path, flags: dict[str, object]) -> Iterator[Load]:
+    """Yields a load once it is ready to measure. Ends it at the end of the block."""
+    command = [str(program), "-pause", *(f"-{name}={value}" for name, value in flags.items())]
+    # The client logs its retries, and would block on a pipe that nobody reads.
+    with (
+        tempfile.TemporaryFile("w+") as log,
+        subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, text=True) as process,
+    ):
+        try:
+            load = Load(process, log)
+            assert process.stdout
+            if process.stdout.readline() != "ready\n":
+                raise LoadError(f"the load did not pause: {load.results()}")
+            yield load
+        finally:
+            process.kill()
+
+
+class Testbed:
+    """One node or a cluster of one version."""
+
+    def __init__(self, settings: common.Settings, version: Version, system: systems.Millrace) -> None:
+        self.settings = settings
+        self.version = version
+        self.system = system
+        self.nodes = system.nodes
+
+    def wait_until_quiet(self) -> None:
+        """Waits until new nodes have spread their leaders and zeroed their first segments."""
+        if len(self.nodes) > 1:
+            common.wait_until_leaders_are_spread(*self.nodes)
+        common.wait_until_prepared(*self.nodes)
+
+    def load(self, workload: str, **flags: object) -> contextlib.AbstractContextManager[Load]:
+        """Prepares a workload with the Go client's plain `Append`. `flags` replace the defaults."""
+        defaults = {
+            "client": "grpc",
+            "workload": workload,
+            "addresses": ",".join(self.system.address(node, "grpc") for node in self.nodes),
+            "watch": ",".join(str(node.pid) for node in self.nodes),
+            "stream": "user",
+            "streams": self.settings.streams,
+            "duration": f"{self.settings.seconds:f}s",
+        }
+        return prepare_load(self.version.load, defaults | flags)
+
+
+@contextlib.contextmanager
+def new_testbed(
+    settings: common.Settings,
+    version: Version,
+    nodes_count: int,
+    round_trip_ms: float = 0,
+    serve_options: Sequence[str] = (),
+) -> Iterator[Testbed]:
+    """Yields servers as soon as they are healthy. They have the default settings, apart from the options."""
+    with common.new_folder(settings.dir) as folder:
+        network = systems.Network(round_trip_ms)
+        system = systems.Millrace(folder, nodes_count, network, [*serve_options, *settings.serve_options])
+        with network, system:
+            yield Testbed(settings, version, system)
