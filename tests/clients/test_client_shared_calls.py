@@ -11,7 +11,7 @@ from grpc import StatusCode
 
 from harness.clients.client_workload import stored_bodies
 from harness.clients.concurrent_calls import Calls
-from harness.clients.official_clients import PATIENT
+from harness.clients.official_clients import PATIENT, rust_example
 from harness.faults.client_proxies import Relay, ScriptedProxy, proxy_error, refusal
 from harness.protocols import raw_http
 from harness.servers.millrace_process import Millrace
@@ -134,3 +134,21 @@ def test_appends_that_wait_for_admission_at_a_frozen_node_expire_unsent(stack, p
     assert client.run(f"append first {stream.name} a") == [0]
     outcomes = [outcome for outcome, _ in client.run(*(f"append {number} {stream.name} a" for number in range(6000)))]
     assert outcomes.count("no_effect") > 1000
+
+
+@pytest.mark.rule("Deadlines")
+def test_rust_sends_its_remaining_time_only_on_a_call_that_has_announced_timeouts(stack, scripted, basin, stream):
+    """Go's test is in its package, because its deadline comes from a context."""
+    overload = refusal("rate_limited", retryable=True, retry_after_ms=100)
+    proxy = scripted(Append=[overload, proxy_error(StatusCode.UNAVAILABLE)])
+    proxy.announcements = [("millrace-entry-timeouts", "1")]
+    client = stack.enter_context(Calls([rust_example("scenario")], proxy.target, basin, *PATIENT))
+    client.run(f"append first {stream.name} first")
+    assert stored_bodies(stream) == ["first"]
+    first, after_refusal, _ = proxy.timeouts_ms
+    assert 30_000 < after_refusal <= first - 100
+
+    old_proxy = scripted()
+    client = stack.enter_context(Calls([rust_example("scenario")], old_proxy.target, basin, *PATIENT))
+    client.run(f"append second {stream.name} second")
+    assert old_proxy.timeouts_ms == [0]

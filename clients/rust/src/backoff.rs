@@ -37,6 +37,11 @@ impl Backoff {
         self.failing_since = None;
     }
 
+    /// Returns the part of the time for retries that has not passed.
+    pub(crate) fn remaining_time(&self) -> Duration {
+        self.time_max.saturating_sub(self.failing_since.map_or(Duration::ZERO, |since| since.elapsed()))
+    }
+
     /// Records a failure, and returns the delay before the next attempt. It prefers one that the server `requested`.
     pub(crate) fn next_delay(&mut self, now: Instant, requested: Option<Duration>) -> Option<Duration> {
         // Sessions that open and then fail at once must not be retried at the shortest delay.

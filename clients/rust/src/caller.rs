@@ -161,6 +161,11 @@ impl Attempts {
         doubled.min(TIMEOUT_MAX.max(self.base_timeout))
     }
 
+    /// Returns the time for which the caller still waits if nothing makes progress: this attempt and its retries.
+    pub(crate) fn remaining_time(&self) -> Duration {
+        self.timeout().saturating_add(self.backoff.remaining_time())
+    }
+
     /// Starts an attempt. It connects first, so that a timeout of the attempt implies that the request was sent.
     pub(crate) async fn connect(&mut self) -> Result<Channel> {
         let destination = self.choose_destination().await?;

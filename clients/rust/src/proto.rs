@@ -4891,6 +4891,13 @@ pub struct AppendManyEntry {
     /// A configuration in JSON, used only if the entry creates the stream. It replaces the metadata `s2-stream-config`.
     #[prost(string, tag = "5")]
     pub stream_config: ::prost::alloc::string::String,
+    /// The time for which the caller still waits, in milliseconds from the server's receipt of the request, or 0 for no
+    /// limit. The server may refuse an append that it cannot complete in that time, with `rate_limited` and `no_effect`.
+    ///
+    /// Set it only after the response headers of this call have arrived with `millrace-entry-timeouts: 1`. Version 0.8.0
+    /// lacks that header, and fails an entry that has this field.
+    #[prost(uint32, tag = "6")]
+    pub timeout_ms: u32,
     /// The operation.
     #[prost(oneof = "append_many_entry::Operation", tags = "2, 3")]
     pub operation: ::core::option::Option<append_many_entry::Operation>,

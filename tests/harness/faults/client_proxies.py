@@ -191,6 +191,10 @@ class ScriptedProxy(_Scripts, grpc.GenericRpcHandler):
 
     def __init__(self, target, **scripts):
         super().__init__(scripts)
+        # The response headers of each later call of `AppendMany`.
+        self.announcements = []
+        # The `timeout_ms` of each entry that appends.
+        self.timeouts_ms = []
         self._channel = plain(target)
         self._server = grpc.server(concurrent.futures.ThreadPoolExecutor(16), handlers=[self])
         self.address = f"127.0.0.1:{self._server.add_insecure_port('127.0.0.1:0')}"
@@ -220,9 +224,13 @@ class ScriptedProxy(_Scripts, grpc.GenericRpcHandler):
 
     def _run_entries(self, requests, context, metadata):
         """Runs one entry at a time."""
+        if self.announcements:
+            context.send_initial_metadata(self.announcements)
         for request in requests:
             for encoded in message(request)[1]:
                 entry = _GrpcEntry(self._channel, context, encoded)
+                if entry.method == "Append":
+                    self.timeouts_ms.append(entry.timeout_ms)
                 yield proto_bytes_field(1, entry.run(self.next_step(entry.method, metadata)))
 
     def __enter__(self):
@@ -243,11 +251,13 @@ class _GrpcEntry:
 
     # An entry and its result use the same numbers for these fields.
     ID, APPEND, LOCATE, ERROR = 1, 2, 3, 4
+    TIMEOUT = 6
 
     def __init__(self, channel, context, encoded):
         fields = message(encoded)
         self.abort = context.abort
         self.method = "Append" if self.APPEND in fields else "Locate"
+        self.timeout_ms = fields.get(self.TIMEOUT, [0])[0]
         self._operation = self.APPEND if self.APPEND in fields else self.LOCATE
         self._id = number(self.ID, fields.get(self.ID, [0])[0])
         self._request = proto_bytes_field(1, encoded)

@@ -82,6 +82,7 @@ impl<'a> Requester<'a> {
             operation: Some(operation),
             encryption_key: text(secrets.encryption_key.as_ref()),
             stream_config: text(caller.headers.get(STREAM_CONFIG_HEADER)),
+            timeout_ms: u32::try_from(self.attempts.remaining_time().as_millis()).unwrap_or(u32::MAX),
         })?;
         let exchange = Exchange { entry, group, token: secrets.token.clone() };
         if let Some(_inline) = caller.admission.try_inline() {

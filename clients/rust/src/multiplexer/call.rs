@@ -116,7 +116,11 @@ impl SharedCall {
 
     async fn exchange_messages(self: &Arc<Self>, channel: Channel) -> Result<(), Status> {
         let requests = stream::unfold(Arc::clone(self), |call| async move { Some((call.next_message().await?, call)) });
-        let mut responses = RecordServiceClient::new(channel).append_many(requests).await?.into_inner();
+        let head = RecordServiceClient::new(channel).append_many(requests).await?;
+        if head.metadata().get(ENTRY_TIMEOUTS_HEADER).is_some_and(|value| value == "1") {
+            lock(&self.queue).allow_timeouts();
+        }
+        let mut responses = head.into_inner();
         while let Some(response) = responses.message().await? {
             *lock(&self.connection.result_at) = Some(Instant::now());
             response.results.into_iter().for_each(|result| self.deliver(result));
@@ -189,4 +193,6 @@ impl Drop for PendingEntry {
     }
 }
 
+/// With this response header, a call announces that its entries may have timeouts.
+const ENTRY_TIMEOUTS_HEADER: &str = "millrace-entry-timeouts";
 const OLD_SERVER: &str = "the server lacks the call AppendMany; upgrade all servers to Millrace 0.8 or later";

@@ -35,6 +35,8 @@ pub(super) struct EntryQueue {
     sent_count: usize,
     total_bytes: usize,
     waiting_bytes: usize,
+    /// True once this call has announced timeouts. Until then they are removed, because version 0.8.0 rejects them.
+    allows_timeouts: bool,
 }
 
 struct Slot {
@@ -65,6 +67,10 @@ impl EntryQueue {
         self.slots.len() < CALL_ENTRIES_MAX && self.total_bytes + entry.bytes <= CALL_BYTES_MAX
     }
 
+    pub(super) const fn allow_timeouts(&mut self) {
+        self.allows_timeouts = true;
+    }
+
     /// Returns the ID of the entry.
     pub(super) fn push(&mut self, entry: Entry, result: oneshot::Sender<Result<Response>>) -> usize {
         let id = self.slots.len();
@@ -88,6 +94,9 @@ impl EntryQueue {
                 entries.extend(slot.unsent.take().map(|request| *request));
             }
             self.sent_count += 1;
+        }
+        if !self.allows_timeouts {
+            entries.iter_mut().for_each(|entry| entry.timeout_ms = 0);
         }
         (!entries.is_empty()).then_some(AppendManyRequest { entries })
     }
@@ -145,6 +154,20 @@ mod tests {
             assert_eq!(messages.map(|message| message.entries.len()).collect::<Vec<_>>(), expected);
         }
         assert!(entry(MESSAGE_BYTES_MAX).is_err());
+    }
+
+    #[test]
+    fn timeouts_are_sent_only_after_the_announcement() {
+        let push_with_timeout = |queue: &mut EntryQueue| {
+            let entry = Entry::new(AppendManyEntry { timeout_ms: 250, ..<_>::default() }).unwrap();
+            queue.push(entry, oneshot::channel().0);
+        };
+        let mut queue = EntryQueue::default();
+        push_with_timeout(&mut queue);
+        assert_eq!(queue.next_message().unwrap().entries[0].timeout_ms, 0);
+        push_with_timeout(&mut queue);
+        queue.allow_timeouts();
+        assert_eq!(queue.next_message().unwrap().entries[0].timeout_ms, 250);
     }
 
     #[test]
