@@ -174,6 +174,41 @@ async def test_cancelled_append_stays_before_later_ones_or_is_never_sent(stream)
     assert stored_bodies(stream) == ["started", "later"]
 
 
+async def test_cancelled_append_that_waits_for_a_request_is_never_sent(stream, caplog):
+    async with HoldingProxy(stream.target) as proxy, connect(stream, proxy.target) as handle:
+        await handle.append("first")
+        dropped = asyncio.create_task(handle.append("dropped"))
+        # In these two turns of the event loop, the append starts and its entry is queued.
+        await asyncio.sleep(0)
+        await asyncio.sleep(0)
+        dropped.cancel()
+        await handle.append("later")
+    assert [append["writer"]["batch_num"] for append in proxy.appends] == [0, 1]
+    assert (stored_bodies(stream), caplog.messages) == (["first", "later"], [])
+
+
+async def test_cancelled_append_is_not_repeated_after_a_refusal(stream):
+    overload = refusal("rate_limited", retryable=True, retry_after_ms=1000)
+    with ScriptedHttpProxy(stream.target, Append=[overload]) as proxy:
+        async with connect(stream, proxy.target) as handle:
+            refused = asyncio.create_task(handle.append("refused"))
+            await asyncio.to_thread(wait_until, lambda: len(proxy.calls) == 2)
+            refused.cancel()
+            await handle.append("later")
+    assert [call.method for call in proxy.calls] == ["Locate", "Append", "Append"]
+    assert stored_bodies(stream) == ["later"]
+
+
+@pytest.mark.parametrize(("retry_time", "expected_ms"), [(0, 63_000), (10, 70_000), (math.inf, 2**32 - 1)])
+async def test_append_names_the_time_for_which_its_attempt_stays_open(stream, retry_time, expected_ms):
+    async with (
+        HoldingProxy(stream.target) as proxy,
+        connect(stream, proxy.target, retry_time=retry_time, silence_time=60) as handle,
+    ):
+        await handle.append("record")
+    assert [append["timeout_ms"] for append in proxy.appends] == [expected_ms]
+
+
 async def test_failure_of_a_cancelled_append_is_logged(stream, caplog):
     async with HoldingProxy(stream.target, held=[0]) as proxy, connect(stream, proxy.target) as handle:
         cancelled = asyncio.create_task(handle.append("cancelled", match_seq_num=7))

@@ -135,9 +135,10 @@ export class Stream {
   /**
    * Stores up to 1,000 records and 1 MiB atomically and once, and returns when they are durable.
    *
-   * The appends of one handle run one at a time, in the order of the calls. If a call is aborted after its append has
-   * started, that append continues in the background, and later ones follow it. If an append fails for the retry time,
-   * the calls behind it fail too. Concurrent appends of different handles share requests.
+   * The appends of one handle run one at a time, in the order of the calls. If a call is aborted while its records may
+   * be stored, that append continues in the background, and later ones follow it. Any other aborted append is dropped.
+   * If an append fails for the retry time, the calls behind it fail too. Concurrent appends of different handles share
+   * requests.
    *
    * @throws {ConditionFailed} The tail differs from `matchSeqNum`, or the stream's token from `fencingToken`.
    * @throws {OutcomeUnknown} The records may or may not be stored. Its `retry` stores them once.

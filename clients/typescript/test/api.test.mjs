@@ -278,6 +278,49 @@ test("an aborted append stays ahead of later ones, and one that has not started 
   assert.deepEqual(await texts(stream), ["a", "c"]);
 });
 
+test("an append names the time for which its attempt stays open", async (t) => {
+  for (const [retryTimeMs, expected] of [
+    [0, 33_000],
+    [10_000.5, 40_001],
+    [Infinity, 2 ** 32 - 1],
+  ]) {
+    const { basin, held } = await proxied(t, isAppend, { retryTimeMs });
+    const append = basin.stream("s").append("a");
+    const { body, forward } = await held(0);
+    forward();
+    await append;
+    assert.equal(JSON.parse(body).entries[0].append.timeout_ms, expected);
+  }
+});
+
+test("an append that is aborted before it is sent is stored only by its retry", async () => {
+  const stream = (await newBasin()).stream("s");
+  await stream.append("first");
+  const stop = new AbortController();
+  const aborted = stream.append("dropped", stop).catch((error) => error);
+  stop.abort();
+  await stream.append("later");
+  const { retry } = await aborted;
+  await Promise.all([retry(), retry()]);
+  assert.deepEqual(await texts(stream), ["first", "later", "dropped"]);
+});
+
+test("an aborted append is not repeated after a refusal, and leaves its batch number to the next", async (t) => {
+  const { basin, held, requests } = await proxied(t, isAppend);
+  const stream = basin.stream("s");
+  const stop = new AbortController();
+  const aborted = assert.rejects(stream.append("refused", stop), { code: "aborted" });
+  await held(0);
+  stop.abort();
+  await aborted;
+  refuse(requests[0].response, 429, { code: "rate_limited", message: "overloaded" });
+  const later = stream.append("later");
+  (await held(1)).forward();
+  await later;
+  assert.deepEqual(writerOf(requests[1]), writerOf(requests[0]));
+  assert.deepEqual(await texts(stream), ["later"]);
+});
+
 test("a rejection beside an unanswered attempt is an unknown outcome, and retires the writer", async (t) => {
   const { basin, held, requests } = await proxied(t, isAppend, { silenceTimeMs: 200 });
   const stream = basin.stream("s");

@@ -332,10 +332,10 @@ class Stream:
     ) -> Ack:
         """Stores up to 1,000 records and 1 MiB atomically and once, and returns when they are durable.
 
-        The appends of one handle run one at a time, in the order of the calls. If a call is cancelled after its append
-        has started, that append continues in the background, and later ones follow it. Its failure is then only
-        logged. If an append fails for the retry time, the calls behind it fail too. Concurrent appends of different
-        handles share requests.
+        The appends of one handle run one at a time, in the order of the calls. If a call is cancelled while its records
+        may be stored, that append continues in the background, and later ones follow it. Its failure is then only
+        logged. Any other cancelled append is dropped. If an append fails for the retry time, the calls behind it fail
+        too. Concurrent appends of different handles share requests.
 
         Raises:
             ConditionFailed: The tail differs from `match_seq_num`, or the stream's token from `fencing_token`.

@@ -12,6 +12,8 @@ import { Expired, type Multiplexers } from "./multiplexer.js";
 
 /** The code of an entry whose cached stream ID and writer belong to an earlier token. No application sees it. */
 export const TOKEN_CHANGED = "token_changed";
+/** The code of an entry that was dropped without effect, because its caller has given up. No application sees it. */
+export const ABANDONED = "abandoned";
 
 /** An append or a locate. */
 export interface Operation<Result> extends Pick<Caller, "json" | "group"> {
@@ -19,6 +21,8 @@ export interface Operation<Result> extends Pick<Caller, "json" | "group"> {
   decode: (line: EntryResult) => Result;
   /** The only token that may send the entry, unless it may be stored already. By default, any token may. */
   tokenGeneration?: number;
+  /** After its abort, the entry is not sent any more, unless it may be stored already. */
+  signal?: AbortSignal;
 }
 
 /** The possible effects of the attempts of a batch. */
@@ -63,11 +67,14 @@ export class Entry<Result extends object> implements Caller {
   }
 
   beforeSend(attempt: Attempt): void {
-    const { tokenGeneration } = this.operation;
-    if (tokenGeneration === undefined || tokenGeneration === this.#transport.tokenGeneration) return;
     const hasOpenRequest = this.#first?.isOpen && this.#first.exchange;
     if (hasOpenRequest || this.effects.mayBeStored) return;
-    attempt.fail(new AttemptError(TOKEN_CHANGED, "the token has changed"));
+    const { signal, tokenGeneration } = this.operation;
+    if (signal?.aborted) {
+      attempt.fail(new AttemptError(ABANDONED, "the call was aborted"));
+    } else if (tokenGeneration !== undefined && tokenGeneration !== this.#transport.tokenGeneration) {
+      attempt.fail(new AttemptError(TOKEN_CHANGED, "the token has changed"));
+    }
   }
 
   onResult({ route, startedAt }: Exchange, line: EntryResult): void {

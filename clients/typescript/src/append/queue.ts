@@ -5,7 +5,7 @@ import type { Ack } from "../records.js";
 import type { Transport } from "../transport.js";
 import { onAbort } from "../waiting.js";
 import { WriterCache } from "./cache.js";
-import { TOKEN_CHANGED } from "./entry.js";
+import { ABANDONED, TOKEN_CHANGED } from "./entry.js";
 import { Multiplexers } from "./multiplexer.js";
 import { Recovery, waitForAppend } from "./recovery.js";
 import { type Conditions, Writer } from "./writer.js";
@@ -37,7 +37,7 @@ interface Call {
   reject: (error: MillraceError) => void;
 }
 
-/** A batch that has started is finished even if its call is aborted. It could otherwise overtake a later one. */
+/** A batch that may be stored is finished even if its call is aborted. It could otherwise follow a later one. */
 export class AppendQueue {
   readonly #waiting = new Set<Call>();
   #lastWriter?: Writer;
@@ -117,17 +117,29 @@ export class AppendQueue {
     return this.#appendWith(new Writer(this.context.multiplexers, this.address), call);
   }
 
-  async #appendWith(writer: Writer, { records, conditions }: Call): Promise<Ack> {
+  async #appendWith(writer: Writer, { records, conditions, isTrim, signal }: Call): Promise<Ack> {
     this.#lastWriter = writer;
     try {
-      const ack = await writer.append(records, conditions);
+      // A trim is never dropped, because its retry must not locate the stream again.
+      const ack = await writer.append(records, conditions, isTrim ? undefined : signal);
       this.context.cache.put(writer);
       return ack;
     } catch (error) {
+      if (error instanceof MillraceError && error.code === ABANDONED) {
+        this.context.cache.put(writer);
+        throw this.#offerNewAppend(records, conditions);
+      }
       if (error instanceof OutcomeUnknown) error.retry = new Recovery(writer, [records], conditions).retry;
       // If a late attempt can still arrive, its batch number must not be used for other records.
       if (error instanceof ConditionFailed && !writer.effects.mayBeStored) this.context.cache.put(writer);
       throw error;
     }
+  }
+
+  /** The caller of a dropped batch already has an error with a retry, which continues with that of this error. */
+  #offerNewAppend(records: string[], conditions: Conditions): OutcomeUnknown {
+    const error = new OutcomeUnknown("aborted", "the call was aborted");
+    error.retry = new Recovery(new Writer(this.context.multiplexers, this.address), [records], conditions).retry;
+    return error;
   }
 }

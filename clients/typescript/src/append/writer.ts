@@ -1,16 +1,18 @@
 // An idempotent writer with one batch in flight (docs/concepts/idempotent-appends.md).
 
-import { Pace } from "../call.js";
+import { attemptMsMax, Pace } from "../call.js";
 import { AttemptError, MillraceError } from "../errors.js";
 import type { Headers } from "../http.js";
 import { type Ack, seqNumOf } from "../records.js";
 import { Retrier } from "../retry.js";
+import type { Settings } from "../settings.js";
 import type { EntryResult } from "../wire.js";
 import { Effects, Entry } from "./entry.js";
 import type { Multiplexers } from "./multiplexer.js";
 
 /** A stream forgets a writer after 15 idle minutes, and then needs a recent tail. */
 const TAIL_AGE_MS_MAX = 600_000;
+const TIMEOUT_MS_MAX = 2 ** 32 - 1;
 
 export interface Conditions {
   /** The sequence number that the first record must get. */
@@ -50,14 +52,18 @@ export class Writer {
     this.tokenGeneration = multiplexers.transport.tokenGeneration;
   }
 
-  /** Appends records that are encoded as JSON. It fails if the stream was deleted since the first batch. */
-  async append(records: string[], conditions: Conditions): Promise<Ack> {
+  /**
+   * Appends records that are encoded as JSON. It fails if the stream was deleted since the first batch.
+   *
+   * If `signal` is aborted while no attempt can be stored, it fails with `ABANDONED` instead of sending one.
+   */
+  async append(records: string[], conditions: Conditions, signal?: AbortSignal): Promise<Ack> {
     const { transport } = this.multiplexers;
     // With a newer tail, a stream that has forgotten this writer would store the batch again.
     if (Date.now() - this.#tailSeenAt > TAIL_AGE_MS_MAX && !this.effects.mayBeStored) await this.#locate();
     const retrier = new Retrier(transport);
     for (;;) {
-      const result = await this.#newEntry(records, conditions).run();
+      const result = await this.#newEntry(records, conditions, signal).run();
       if (!(result instanceof AttemptError)) {
         this.#batchNum++;
         this.#recordTail(result.tail);
@@ -98,18 +104,24 @@ export class Writer {
     this.#recordTail(result.tail);
   }
 
-  #newEntry(records: string[], conditions: Conditions): Entry<Ack & { tail: number }> {
+  #newEntry(records: string[], conditions: Conditions, signal?: AbortSignal): Entry<Ack & { tail: number }> {
     const fields = JSON.stringify({
       stream_id: this.#streamId,
       writer: { id: this.#id, batch_num: this.#batchNum, known_tail: this.#knownTail },
       match_seq_num: conditions.matchSeqNum,
       fencing_token: conditions.fencingToken,
+      timeout_ms: timeoutMsOf(this.multiplexers.transport.settings),
     });
     const json = `${this.address},"append":{"records":[${records.join(",")}],${fields.slice(1)}`;
     const tokenGeneration = this.isReused ? this.tokenGeneration : undefined;
-    const operation = { json, group: this.#group, decode: decodeAck, tokenGeneration };
+    const operation = { json, group: this.#group, decode: decodeAck, tokenGeneration, signal };
     return new Entry(this.multiplexers, operation, this.#pace, this.effects);
   }
+}
+
+/** Returns the time for which an unanswered attempt stays open. Version 0.8.0 ignores it. */
+function timeoutMsOf({ silenceTimeMs, retryTimeMs }: Settings): number {
+  return Math.min(Math.ceil(silenceTimeMs + attemptMsMax(retryTimeMs, 0)), TIMEOUT_MS_MAX);
 }
 
 /** Covers all attempts of a batch, given the last error. */

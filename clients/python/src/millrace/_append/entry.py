@@ -16,6 +16,8 @@ T = TypeVar("T")
 
 TOKEN_CHANGED = "token_changed"
 """The code of an entry whose cached stream ID and writer belong to an earlier token. No application sees it."""
+ABANDONED = "abandoned"
+"""The code of an entry that was dropped without effect, because its caller has given up. No application sees it."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -27,6 +29,8 @@ class Operation(Generic[T]):
     decode: Callable[[Any], T]
     token_generation: int | None = None
     """The only token that may send the entry, unless it may be stored already. None allows any token."""
+    caller: asyncio.Future[Any] | None = None
+    """If it is cancelled, the entry is not sent any more, unless it may be stored already."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -49,6 +53,7 @@ class Entry(Generic[T]):
         self._transport = multiplexers.transport
         self._decode = operation.decode
         self._token_generation = operation.token_generation
+        self._caller = operation.caller
         self._pace = pace
         self._patience_min = self._transport.settings.silence_time
         self._first: Attempt | None = None
@@ -71,10 +76,12 @@ class Entry(Generic[T]):
             self._first = self._hedge = None
 
     def before_send(self, attempt: Attempt) -> None:
-        if self._token_generation in (None, self._transport.tokens.generation):
-            return
         has_open_request = self._first and self._first.is_open and self._first.exchange
-        if not has_open_request and not self._effects.may_be_stored:
+        if has_open_request or self._effects.may_be_stored:
+            return
+        if self._caller and self._caller.cancelled():
+            attempt.fail(AttemptError(ABANDONED, "the call was cancelled"))
+        elif self._token_generation not in (None, self._transport.tokens.generation):
             attempt.fail(AttemptError(TOKEN_CHANGED, "the token has changed"))
 
     def on_result(self, attempt: Attempt, line: Any) -> None:

@@ -10,7 +10,7 @@ from .._transport import Transport
 from ..errors import ConditionFailed, Error, OutcomeUnknown, is_retryable
 from ..records import Ack
 from .cache import WriterCache
-from .entry import TOKEN_CHANGED
+from .entry import ABANDONED, TOKEN_CHANGED
 from .recovery import Recovery
 from .writer import Address, Conditions, Writer
 
@@ -29,7 +29,7 @@ class _Call:
 
 
 class AppendQueue:
-    """A batch that has started is finished even if its caller is cancelled. It could otherwise overtake a later one."""
+    """A batch that may be stored is finished even if its caller is cancelled. It could otherwise follow a later one."""
 
     def __init__(self, transport: Transport, stream: str, address: Address) -> None:
         self.transport = transport
@@ -83,6 +83,8 @@ class AppendQueue:
         self._task = None
 
     def _log_discarded(self, error: BaseException) -> None:
+        if isinstance(error, Error) and error.code == ABANDONED:
+            return
         outcome = error.outcome if isinstance(error, Error) else "unknown"
         logger.warning("cancelled append has failed for stream %r with outcome %s: %s", self._stream, outcome, error)
 
@@ -110,13 +112,14 @@ class AppendQueue:
     async def _append_with(self, writer: Writer, call: _Call) -> Ack:
         self._last_writer = writer
         try:
-            ack = await writer.append(call.records, call.conditions)
+            ack = await writer.append(call.records, call.conditions, call.result)
         except OutcomeUnknown as error:
             error.retry = Recovery(writer, [call.records], call.conditions).retry
             raise
-        except ConditionFailed:
+        except Error as error:
+            is_writer_usable = isinstance(error, ConditionFailed) or error.code == ABANDONED
             # If a late attempt can still arrive, its batch number must not be used for other records.
-            if not writer.effects.may_be_stored:
+            if is_writer_usable and not writer.effects.may_be_stored:
                 self._cache.put(writer)
             raise
         self._cache.put(writer)

@@ -9,8 +9,9 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple, NewType
 
-from .._call import Pace
+from .._call import Pace, attempt_time_max
 from .._retry import Retrier
+from .._settings import Settings
 from .._transport import Transport
 from ..errors import AttemptError, Error, Outcome
 from ..records import Ack
@@ -19,6 +20,7 @@ from .multiplexer import Multiplexers
 
 _TAIL_AGE_MAX = 600.0
 """A stream forgets a writer after 15 idle minutes, and then needs a recent tail."""
+_TIMEOUT_MS_MAX = (1 << 32) - 1
 
 Address = NewType("Address", bytes)
 """The fields of an entry that name its basin, its stream and its encryption key, in JSON."""
@@ -61,13 +63,18 @@ class Writer:
         self._known_tail = 0
         self._tail_seen_at = -math.inf
 
-    async def append(self, records: Sequence[bytes], conditions: Conditions) -> Ack:
-        """Appends records that are encoded as JSON. It fails if the stream was deleted since the first batch."""
+    async def append(
+        self, records: Sequence[bytes], conditions: Conditions, caller: asyncio.Future[Ack] | None = None
+    ) -> Ack:
+        """Appends records that are encoded as JSON. It fails if the stream was deleted since the first batch.
+
+        If `caller` is cancelled while no attempt can be stored, it fails with `ABANDONED` instead of sending one.
+        """
         # With a newer tail, a stream that has forgotten this writer would store the batch again.
         if time.monotonic() - self._tail_seen_at > _TAIL_AGE_MAX and not self.effects.may_be_stored:
             await self._locate()
         retrier = None
-        while isinstance(result := await self._entry(records, conditions).run(), AttemptError):
+        while isinstance(result := await self._entry(records, conditions, caller).run(), AttemptError):
             retrier = retrier or Retrier(self.transport, self.transport.settings.retry_time)
             is_forgotten = result.code == "outcome_unknown" and not self.effects.may_be_stored
             if not is_forgotten or (delay := retrier.back_off(result)) is None:
@@ -100,17 +107,26 @@ class Writer:
         self._known_tail = tail
         self._tail_seen_at = time.monotonic()
 
-    def _entry(self, records: Sequence[bytes], conditions: Conditions) -> Entry[tuple[Ack, int]]:
+    def _entry(
+        self, records: Sequence[bytes], conditions: Conditions, caller: asyncio.Future[Ack] | None
+    ) -> Entry[tuple[Ack, int]]:
         writer = b'{"id":"%d","batch_num":%d,"known_tail":%d}' % (self._id, self._batch_num, self._known_tail)
-        fields = b'"stream_id":"%d","writer":%s' % (self._stream_id, writer)
+        timeout_ms = _timeout_ms(self.transport.settings)
+        fields = b'"stream_id":"%d","writer":%s,"timeout_ms":%d' % (self._stream_id, writer, timeout_ms)
         if conditions.match_seq_num is not None:
             fields += b',"match_seq_num":' + json.dumps(conditions.match_seq_num).encode()
         if conditions.fencing_token is not None:
             fields += b',"fencing_token":' + json.dumps(conditions.fencing_token).encode()
         encoded = b'%s,"append":{%s,"records":[%s]}' % (self.address, fields, b",".join(records))
         token_generation = self.token_generation if self.is_reused else None
-        operation = Operation(encoded, self._stream_id >> 32, _decode_ack, token_generation)
+        operation = Operation(encoded, self._stream_id >> 32, _decode_ack, token_generation, caller)
         return Entry(self._multiplexers, operation, self._pace, self.effects)
+
+
+def _timeout_ms(settings: Settings) -> int:
+    """Returns the time for which an unanswered attempt stays open. Version 0.8.0 ignores it."""
+    seconds = settings.silence_time + attempt_time_max(settings.retry_time, 0)
+    return int(min(1000 * seconds, _TIMEOUT_MS_MAX))
 
 
 def _outcome(effects: Effects, error: AttemptError, conditions: Conditions) -> Outcome:
