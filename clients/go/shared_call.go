@@ -93,9 +93,9 @@ func (c *sharedCall) sendEntries(call grpc.ClientStream) {
 			return
 		default:
 			<-c.wake
+			// The scheduler prefers a goroutine that was just woken. Let other runnable callers add entries first.
+			runtime.Gosched()
 		}
-		// The scheduler prefers a goroutine that was just woken. Let other runnable callers add their entries first.
-		runtime.Gosched()
 	}
 }
 
