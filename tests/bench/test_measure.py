@@ -25,7 +25,8 @@ RUNS = {
     "count-allocations": ([*COUNTS, "allocations"], 1),
     "count-switches": ([*COUNTS, "switches"], 2),
     "count-idle-messages": ([*COUNTS, "idle-messages"], 1),
-    "overload": (["overload", *SHORT, *SMALL_SERVERS], 19),
+    "latency-floor": (["latency-floor", "--rates", "200", "--mature-seconds", "6", *SHORT, *SMALL_SERVERS], 12),
+    "overload": (["overload", *SHORT, *SMALL_SERVERS], 24),
     "append-path": (["append-path", *SHORT, *SMALL_SERVERS], 54),
     "many-streams": (["many-streams", *SMALL, "--only", "single"], 4),
     "million-streams": (["million-streams", *SMALL], 7),
@@ -43,12 +44,12 @@ RUNS = {
 }
 
 
-def measure(folder, *arguments):
+def measure(folder, name, *arguments):
     """Returns the output of a measurement, which must remove its data."""
     data = folder / "data"
     data.mkdir()
     environment = {"MILLRACE_BIN": binary(), "CLIENT_EXAMPLES_DIR": rust_example(""), "MILLRACE_SEGMENT_BYTES": "16MiB"}
-    output = run(sys.executable, SCRIPT, *arguments, "--dir", data, cwd=folder, environment=environment)
+    output = run(sys.executable, SCRIPT, name, "--dir", data, *arguments, cwd=folder, environment=environment)
     assert list(data.iterdir()) == []
     return output
 
@@ -69,7 +70,7 @@ def test_help_needs_no_server(name):
 @pytest.mark.exclusive
 @pytest.mark.parametrize(("arguments", "rows_count"), RUNS.values(), ids=RUNS)
 def test_every_row_has_a_result(tmp_path, arguments, rows_count):
-    results = re.findall(r"^\| [^|]+\|[| ]+(\d[\d,.]*) ", measure(tmp_path, *arguments), re.M)
+    results = re.findall(r"^\| [^|]+\|[| ]+(-?\d[\d,.]*) ", measure(tmp_path, *arguments), re.M)
     assert len(results) == rows_count
     assert float(results[0].replace(",", "")) > 0
 

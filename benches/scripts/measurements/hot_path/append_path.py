@@ -25,7 +25,6 @@ For a quick look at one row, use `--nodes 3 --only 256 --repeat 1`.
 import collections
 from collections.abc import Iterator
 
-from harness.protocols import raw_http
 from measurements import common
 
 from . import versions
@@ -98,16 +97,9 @@ def measure_workload(testbed: Testbed, workload: str) -> Results:
 
 
 def read_counters(testbed: Testbed) -> Results:
-    """Requests the metrics of each node only once, because that request is counted too."""
-    pages = [raw_http.request(node.target, "GET", "/metrics").body.decode() for node in testbed.nodes]
-    lines = [line for page in pages for line in page.splitlines()]
-    counts = {}
-    for name, prefix in COUNTERS.items():
-        if len(testbed.nodes) > 1 or name not in CLUSTER_COUNTERS:
-            samples = [float(line.rpartition(" ")[2]) for line in lines if line.startswith(prefix)]
-            assert samples, f"no metric {prefix}"
-            counts[name] = sum(samples)
-    return counts
+    metrics = testbed.read_metrics()
+    names = [name for name in COUNTERS if len(testbed.nodes) > 1 or name not in CLUSTER_COUNTERS]
+    return {name: sum(metrics.samples(COUNTERS[name])) for name in names}
 
 
 def read_switches(testbed: Testbed) -> collections.Counter[object]:

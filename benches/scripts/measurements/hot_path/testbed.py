@@ -8,6 +8,7 @@ import tempfile
 from collections.abc import Iterator, Sequence
 from typing import IO
 
+from harness.protocols import raw_http
 from measurements import common
 from measurements.competitors import systems
 from measurements.competitors.comparison import LoadError, parse_results
@@ -59,6 +60,19 @@ def prepare_load(program: pathlib.Path, flags: dict[str, object]) -> Iterator[Lo
             process.kill()
 
 
+@dataclasses.dataclass
+class Metrics:
+    """The lines of the pages /metrics of all nodes."""
+
+    lines: list[str]
+
+    def samples(self, prefix: str) -> list[float]:
+        """Returns the values of the lines with this prefix, of which there must be some."""
+        values = [float(line.rpartition(" ")[2]) for line in self.lines if line.startswith(prefix)]
+        assert values, f"no metric {prefix}"
+        return values
+
+
 class Testbed:
     """One node or a cluster of one version."""
 
@@ -73,6 +87,11 @@ class Testbed:
         if len(self.nodes) > 1:
             common.wait_until_leaders_are_spread(*self.nodes)
         common.wait_until_prepared(*self.nodes)
+
+    def read_metrics(self) -> Metrics:
+        """Makes only one request to each node, because a request adds to the counts."""
+        pages = [raw_http.request(node.target, "GET", "/metrics").body.decode() for node in self.nodes]
+        return Metrics([line for page in pages for line in page.splitlines()])
 
     def load(self, workload: str, **flags: object) -> contextlib.AbstractContextManager[Load]:
         """Prepares a workload with the Go client's plain `Append`. `flags` replace the defaults."""

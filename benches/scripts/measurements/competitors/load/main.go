@@ -82,6 +82,7 @@ var clients = map[string]client{
 	"redis":            {openRedis, openRedisSet},
 	"nats":             {openNats, openNatsSet},
 	"etcd":             {openEtcd, openEtcdSet},
+	"floor":            {openFloor, openFloorSet},
 }
 
 // results has the measured values by name.
