@@ -103,7 +103,8 @@ func (s *scriptedServer) AppendSession(call millracepb.RecordService_AppendSessi
 // AppendMany never responds to an append to the stream "stalled". A scripted error without a detail ends the call.
 func (s *scriptedServer) AppendMany(call millracepb.RecordService_AppendManyServer) error {
 	s.sharedCalls.Add(1)
-	if s.announcesTimeouts.Load() {
+	acceptsTimeouts := s.announcesTimeouts.Load()
+	if acceptsTimeouts {
 		call.SendHeader(metadata.Pairs(entryTimeoutsHeader, "1"))
 	}
 	for {
@@ -114,7 +115,7 @@ func (s *scriptedServer) AppendMany(call millracepb.RecordService_AppendManyServ
 		s.messages.Add(1)
 		var response millracepb.AppendManyResponse
 		for _, each := range request.Entries {
-			result, err := s.runEntry(call.Context(), each)
+			result, err := s.runEntry(call.Context(), each, acceptsTimeouts)
 			if err != nil {
 				return err
 			}
@@ -127,13 +128,19 @@ func (s *scriptedServer) AppendMany(call millracepb.RecordService_AppendManyServ
 }
 
 func (s *scriptedServer) runEntry(
-	ctx context.Context, e *millracepb.AppendManyEntry,
+	ctx context.Context, e *millracepb.AppendManyEntry, acceptsTimeouts bool,
 ) (*millracepb.AppendManyResult, error) {
 	result := &millracepb.AppendManyResult{Id: e.Id}
 	if request := e.GetLocate(); request != nil {
 		location, err := s.Locate(ctx, request)
 		result.Outcome = &millracepb.AppendManyResult_Location{Location: location}
 		return result, err
+	}
+	if e.TimeoutMs > 0 && !acceptsTimeouts {
+		detail := &millracepb.ErrorDetail{Code: "invalid", NoEffect: true}
+		failure := &millracepb.EntryError{Status: uint32(codes.InvalidArgument), Detail: detail}
+		result.Outcome = &millracepb.AppendManyResult_Error{Error: failure}
+		return result, nil
 	}
 	s.mutex.Lock()
 	s.timeoutsMs = append(s.timeoutsMs, e.TimeoutMs)

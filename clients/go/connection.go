@@ -41,6 +41,8 @@ type connection struct {
 	hasBadCertificate atomic.Bool
 	// True if the connection gets no new calls, and closes after its last one.
 	isRetired atomic.Bool
+	// True if its last call of AppendMany has announced that entries may have timeouts.
+	acceptsTimeouts atomic.Bool
 }
 
 // A pool holds the connections to one node. It opens another whenever all have callsMax calls or a backlog.

@@ -35,7 +35,7 @@ func TestAppendSendsTheRestOfItsDeadline(t *testing.T) {
 	expect(t, sentTimeout(t.Context(), t, server, stream), 0)
 }
 
-func TestAnnouncementOfTimeoutsHoldsOnlyForItsCall(t *testing.T) {
+func TestEntryIsRepeatedWithoutItsTimeoutIfItsCallReachesAnOldNode(t *testing.T) {
 	server := &scriptedServer{}
 	server.announcesTimeouts.Store(true)
 	stream := server.stream(t)

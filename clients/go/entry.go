@@ -37,6 +37,8 @@ type entry struct {
 	// The caller's context, and its deadline if it has one.
 	ctx      context.Context
 	deadline time.Time
+	// True if the entry was sent with a timeout.
+	hasSentTimeout bool
 
 	permit permit
 	call   *sharedCall

@@ -37,7 +37,8 @@ type sharedCall struct {
 	attempt  *attempt
 	// Holds a value if the sender may have work.
 	wake chan struct{}
-	// True once the response headers have announced timeouts. Behind a proxy, the next call may reach another version.
+	// Whether the response headers have announced timeouts. Until they arrive, the connection's last call decides,
+	// because an overloaded server may respond only after the call has sent all its entries.
 	acceptsTimeouts atomic.Bool
 
 	// The owner's mutex guards the remaining fields.
@@ -54,6 +55,7 @@ type sharedCall struct {
 // startSharedCall takes over the attempt. The caller holds the owner's mutex.
 func startSharedCall(owner *multiplexer, settings callSettings, a *attempt) *sharedCall {
 	c := &sharedCall{owner: owner, settings: settings, attempt: a, wake: make(chan struct{}, 1)}
+	c.acceptsTimeouts.Store(a.conn.acceptsTimeouts.Load())
 	c.idleTimer = time.AfterFunc(callIdleTime, c.closeIfIdle)
 	go c.run()
 	return c
@@ -65,8 +67,11 @@ func (c *sharedCall) run() {
 	if err == nil {
 		go c.sendEntries(call)
 		// If the call fails, RecvMsg returns the reason.
-		header, _ := call.Header()
-		c.acceptsTimeouts.Store(slices.Contains(header[entryTimeoutsHeader], "1"))
+		if header, _ := call.Header(); header != nil {
+			isAnnounced := slices.Contains(header[entryTimeoutsHeader], "1")
+			c.acceptsTimeouts.Store(isAnnounced)
+			c.attempt.conn.acceptsTimeouts.Store(isAnnounced)
+		}
 	}
 	var results decodedResults
 	for err == nil {
@@ -112,7 +117,9 @@ func (c *sharedCall) nextMessage() (message *recordBuffer, isSealed bool) {
 	message = newRecordBuffer(size)
 	for _, e := range c.entries[first:c.sentCount] {
 		if e != nil {
-			message.data = e.encode(message.data, c.timeoutMs(e, now))
+			timeoutMs := c.timeoutMs(e, now)
+			e.hasSentTimeout = timeoutMs > 0
+			message.data = e.encode(message.data, timeoutMs)
 		}
 	}
 	return message, c.isSealed
@@ -133,6 +140,10 @@ func (c *sharedCall) deliver(results decodedResults) {
 			continue
 		}
 		failure := entryError(result.rejection)
+		if e.hasSentTimeout && !c.acceptsTimeouts.Load() && failure.NoEffect {
+			// A proxy has passed this call to a node of 0.8.0, which rejects the field. The retry omits it.
+			failure.Retryable = true
+		}
 		if failure.Code == errDraining {
 			c.blameNode(failure)
 		}
