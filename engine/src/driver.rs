@@ -50,6 +50,7 @@ mod listeners;
 mod mailbox;
 mod node;
 mod peers;
+mod scheduling;
 mod shard_files;
 mod slot_pool;
 mod snapshot_events;
@@ -77,6 +78,7 @@ pub use journal::{ClassShardError, CommitCallback, CreateDir, CreateJournal, Fil
 pub use leaders::Leaders;
 pub use level_store::LevelStore;
 pub use node::{Node, SelectedDriver, choose_driver};
+pub use scheduling::{deprioritize_thread, prioritize_thread};
 pub use snapshot_events::{SnapshotEvent, SnapshotEvents};
 pub use start_error::StartError;
 pub use startup_report::{DriverKind, MemoryBudget, NodeReport, name_records, pluralize};

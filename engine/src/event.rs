@@ -8,6 +8,7 @@ mod backup;
 mod compaction;
 mod consumer;
 mod effect;
+mod envelope;
 mod layout;
 mod producers;
 mod read;
@@ -19,7 +20,7 @@ mod target;
 pub use model::consumer::{InstallState, StreamPosition};
 pub use model::{BasinChange, BasinInfo, LeaseInfo, StreamInfo, TokenChange};
 
-pub use self::append::{Append, Origin, Produce, SessionId};
+pub use self::append::{Append, Caller, Cancellation, Origin, Produce, SessionId};
 pub use self::backup::{BackupMessage, BackupRequest};
 pub use self::compaction::{
     ActiveSegment, CompactionRequest, PassFilter, PassId, PassOutcome, PassPlan, PassSummary, ScanCursor, ScanResult,
@@ -29,9 +30,8 @@ pub use self::consumer::{
     InstalledConsumer, Lane, LongJob, MemberKey, MemberReport, MemberSession, ProbeKind, Retry, ReturnedEvent,
     SeekPage, SessionNotice, StreamRange, StreamSelection, Turn, TurnEnd, TurnPoll, TurnProgress,
 };
-pub use self::effect::{
-    CheckpointPart, Effect, Effects, Event, GroupEnvelope, GroupMessage, LogReadId, Now, ReadFailure,
-};
+pub use self::effect::{CheckpointPart, Effect, Effects, Event, GroupMessage, LogReadId, Now, ReadFailure};
+pub use self::envelope::{GroupEnvelope, PeerBatches, ReplicaMessage};
 pub use self::layout::{ReplicaLag, StoredRange, StreamLayout};
 pub use self::producers::{ProducersAction, ProducersRequest};
 pub use self::read::{Follow, Read, ReadLimits, ReadStart, Watch, WatchMode, WatchedStream};

@@ -13,11 +13,11 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use model::{Failure, GroupId, NodeId, Unavailable};
+use model::{Failure, Feature, FeatureLevel, GroupId, NodeId, Unavailable};
 use replication::control::ClusterMap;
 
 use self::resolution::{Resolution, ResolutionStep};
-use crate::event::{Append, AppendTimes, Now, Op, Origin, Reply, SessionId};
+use crate::event::{Append, AppendTimes, Caller, Now, Op, Origin, Reply, SessionId};
 use crate::peer_codec::PeerFrame;
 
 /// A node's view of the cluster. It may be outdated.
@@ -30,6 +30,8 @@ pub trait Topology {
     fn has_replica(&self, group: GroupId) -> bool;
     /// Returns the cluster map.
     fn map(&self) -> ClusterMap;
+    /// Returns the feature level whose formats this node may send.
+    fn feature_level(&self) -> FeatureLevel;
 }
 
 /// Selects the connection of a request. Reads have their own, because an acknowledgement would otherwise wait behind
@@ -157,6 +159,11 @@ impl Forwarder {
             *count += 1;
         }
         let origin = self.tag_origin(topology, &mut op);
+        if let Op::Append(append) = &mut op
+            && !topology.feature_level().enables(Feature::ForwardedCallers)
+        {
+            append.caller = Caller::default();
+        }
         let kind = RequestKind::of(&op);
         let role = TargetRole::of(&op);
         let is_write = op.is_mutation();

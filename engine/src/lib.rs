@@ -20,6 +20,7 @@ mod keyed_rows;
 pub mod log;
 pub mod metadata;
 pub mod peer_codec;
+pub mod priority;
 pub mod read;
 pub mod shard;
 pub mod storage_class;

@@ -36,12 +36,12 @@ use tiering::recovery_point::SavedGroup;
 
 pub use self::delta::DeltaCodec;
 use crate::event::{
-    Abandonment, AppendTimes, Appended, BackupMessage, ClassRequest, CompactionRequest, Follow, FollowerRead,
-    GroupEnvelope, GroupMessage, GroupQuery, LastAdministrator, LeaderId, LeadershipCommand, LeaseRequest, Losses,
-    MarkLost, Op, Origin, PeerMessage, Produce, ProducersAction, ProducersRequest, Provision, Read, ReadBatch,
-    ReadStart, ReplicaLag, Reply, RestoreAction, RestoreProgress, RestoreRequest, ScanResult, SessionId,
-    ShardHeartbeat, StoredRange, StreamLayout, StreamSpec, StreamStatus, Target, UsageScope, Watch, WatchMode,
-    WatchedStream, WholeFrames,
+    Abandonment, AppendTimes, Appended, BackupMessage, Cancellation, ClassRequest, CompactionRequest, Follow,
+    FollowerRead, GroupEnvelope, GroupMessage, GroupQuery, LastAdministrator, LeaderId, LeadershipCommand,
+    LeaseRequest, Losses, MarkLost, Op, Origin, PeerMessage, Produce, ProducersAction, ProducersRequest, Provision,
+    Read, ReadBatch, ReadStart, ReplicaLag, ReplicaMessage, Reply, RestoreAction, RestoreProgress, RestoreRequest,
+    ScanResult, SessionId, ShardHeartbeat, StoredRange, StreamLayout, StreamSpec, StreamStatus, Target, UsageScope,
+    Watch, WatchMode, WatchedStream, WholeFrames,
 };
 use crate::format::codec::{Malformed, Reader, Writer};
 use crate::format::peer::SnapshotMessage;
@@ -236,6 +236,7 @@ choices!(Op {
     6 Follow(follow);
     32 Watch(watch);
     7 CancelFollow(token);
+    200 CancelAppend(cancellation);
     8 CreateStream { target, spec, request_key };
     9 EnsureStream { target, spec, omitted };
     10 ReconfigureStream { target, change, defaults };
@@ -308,7 +309,7 @@ macro_rules! local_only {
 type SeqNums = std::ops::Range<u64>;
 
 // Kafka clients connect to the leader, and the compactor runs on it. Only a node's own agent commands its shards.
-local_only!(Produce, CompactionRequest, ScanResult, ReplicaCommand);
+local_only!(Produce, Cancellation, CompactionRequest, ScanResult, ReplicaCommand);
 
 fields!(MarkLost { target, seq_nums, gone });
 fields!(SeqNums { start, end });
@@ -700,12 +701,20 @@ impl Wire for Bytes {
 impl Wire for GroupEnvelope {
     fn put(&self, out: &mut Encoder) {
         match self {
-            Self::Replica(group, message, frames) => {
-                out.head.u8(1);
-                group.put(out);
-                message.put(out);
-                out.head.u32(u32::try_from(self.frames_bytes()).expect("frames are a few MiB"));
-                out.payload.extend_from_slice(frames);
+            Self::Replicas(messages) => {
+                if messages.iter().all(|message| message.frames.is_empty()) {
+                    out.head.u8(3).u32(u32::try_from(messages.len()).expect("a burst has few messages"));
+                    for ReplicaMessage { group, message, frames: _ } in messages {
+                        group.put(out);
+                        message.put(out);
+                    }
+                } else if let [message] = &messages[..] {
+                    out.head.u8(1);
+                    message.put(out);
+                } else {
+                    out.head.u8(7);
+                    messages.put(out);
+                }
             }
             Self::Groups(messages) => {
                 if let [message] = &messages[..] {
@@ -716,10 +725,6 @@ impl Wire for GroupEnvelope {
                     messages.put(out);
                 }
             }
-            Self::Batch(messages) => {
-                out.head.u8(3);
-                messages.put(out);
-            }
             Self::Heartbeats(heartbeats) => {
                 out.head.u8(6);
                 heartbeats.put(out);
@@ -729,13 +734,31 @@ impl Wire for GroupEnvelope {
 
     fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
         Ok(match from.head.u8()? {
-            1 => Self::Replica(Wire::get(from)?, Wire::get(from)?, vec![Wire::get(from)?]),
+            1 => Self::Replicas(vec![Wire::get(from)?]),
             2 => Self::Groups(vec![Wire::get(from)?]),
-            3 => Self::Batch(Wire::get(from)?),
+            3 => {
+                let without_frames = |(group, message)| ReplicaMessage { group, message, frames: Vec::new() };
+                Self::Replicas(Vec::get(from)?.into_iter().map(without_frames).collect())
+            }
             5 => Self::Groups(Wire::get(from)?),
             6 => Self::Heartbeats(Wire::get(from)?),
+            7 => Self::Replicas(Wire::get(from)?),
             _ => return Err(Malformed),
         })
+    }
+}
+
+impl Wire for ReplicaMessage {
+    fn put(&self, out: &mut Encoder) {
+        self.group.put(out);
+        self.message.put(out);
+        out.head.u32(u32::try_from(self.frames_bytes()).expect("frames are a few MiB"));
+        out.payload.extend_from_slice(&self.frames);
+    }
+
+    fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
+        let (group, message) = Wire::get(from)?;
+        Ok(Self { group, message, frames: vec![Wire::get(from)?] })
     }
 }
 

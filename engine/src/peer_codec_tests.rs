@@ -12,6 +12,7 @@ use replication::membership::MemberId;
 use replication::{MemberIds, Message, MessageKind};
 
 use super::*;
+use crate::event::Caller;
 use crate::event::{Append, ReadLimits, ReadReply};
 use crate::format::frame::{FrameHeader, FrameKind};
 use crate::format::peer::SnapshotCursor;
@@ -95,6 +96,7 @@ fn ops() -> Vec<Op> {
             session: Some(SessionId { worker: 2, number: 77 }),
             origin: Some(Box::new(origin)),
             writer: None,
+            caller: Caller::default(),
         }),
         Op::Append(Append {
             writer: Some(Box::new(AppendWriter { tag: WriterTag::new(9, 8, 7, 6).expect("valid"), known_tail: 5 })),
@@ -380,6 +382,15 @@ fn replies() -> Vec<Reply> {
     failures.map(Reply::Failed).chain(more).collect()
 }
 
+fn single(group: GroupId, message: PeerMessage, frames: Vec<Bytes>) -> GroupEnvelope {
+    GroupEnvelope::Replicas(vec![ReplicaMessage { group, message, frames }])
+}
+
+fn without_frames(messages: Vec<(GroupId, PeerMessage)>) -> GroupEnvelope {
+    let to_message = |(group, message)| ReplicaMessage { group, message, frames: Vec::new() };
+    GroupEnvelope::Replicas(messages.into_iter().map(to_message).collect())
+}
+
 fn renewals() -> GroupEnvelope {
     use replication::{Renewal, RenewalKind};
     let response = Renewal { kind: RenewalKind::Response, ids: None, term: 3, commit: 8 };
@@ -400,7 +411,7 @@ fn every_frame_type_round_trips() {
         GroupEnvelope::Groups(vec![(GroupId(2), GroupMessage::BasinDropped(BasinId(5), GroupId(4)))]),
         heartbeats(Some(MEMBER_IDS), 7),
         renewals(),
-        GroupEnvelope::Batch((0..3).map(fetch_request).collect()),
+        without_frames((0..3).map(fetch_request).collect()),
     ];
     let frames = (1..).zip(ops()).map(|(id, op)| PeerFrame::Request(id, op));
     let frames = frames.chain((1..).zip(replies()).map(|(id, reply)| PeerFrame::Response(id, reply)));
@@ -476,7 +487,7 @@ fn drop_request(group: u32) -> (GroupId, GroupMessage) {
 /// Returns the heartbeats of groups 1 and 2.
 fn heartbeats(ids: Option<MemberIds>, commit: u64) -> GroupEnvelope {
     let message = PeerMessage::Raft(Message { ids, commit, ..Message::new(MessageKind::Heartbeat, 3) });
-    GroupEnvelope::Batch(vec![(GroupId(1), message.clone()), (GroupId(2), message)])
+    without_frames(vec![(GroupId(1), message.clone()), (GroupId(2), message)])
 }
 
 #[test]
@@ -505,25 +516,25 @@ fn a_peer_cannot_command_a_shard() {
 
 #[test]
 fn messages_for_several_groups_go_to_their_shards() {
-    let all = GroupEnvelope::Batch((0..6).map(fetch_request).collect());
+    let all = without_frames((0..6).map(fetch_request).collect());
     let shard_of = |group: GroupId| (group.0 < 5).then_some(ShardId(u16::from(group.0 == 3)));
-    let rest = GroupEnvelope::Batch([0, 1, 2, 4].map(fetch_request).into());
+    let rest = without_frames([0, 1, 2, 4].map(fetch_request).into());
     let (group, message) = fetch_request(3);
-    let expected = vec![(ShardId(0), rest), (ShardId(1), GroupEnvelope::Replica(group, message, Vec::new()))];
+    let expected = vec![(ShardId(0), rest), (ShardId(1), single(group, message, Vec::new()))];
     assert_eq!(all.split_by_shard(shard_of), expected, "no shard has group 5");
     let drops = GroupEnvelope::Groups([3, 5].map(drop_request).into());
     assert_eq!(drops.split_by_shard(shard_of), [(ShardId(1), GroupEnvelope::Groups(vec![drop_request(3)]))]);
     let (group, message) = fetch_request(5);
-    assert!(GroupEnvelope::Replica(group, message, Vec::new()).split_by_shard(shard_of).is_empty());
+    assert!(single(group, message, Vec::new()).split_by_shard(shard_of).is_empty());
 }
 
 #[test]
 fn frames_are_decoded_into_one_buffer() {
     let message = PeerMessage::Snapshot(SnapshotMessage::FetchRecords(StreamId(4), 5));
     let frames = vec![Bytes::from_static(b"a frame "), Bytes::from_static(b"and another")];
-    let frame = PeerFrame::Envelope(GroupEnvelope::Replica(GroupId(3), message.clone(), frames));
+    let frame = PeerFrame::Envelope(single(GroupId(3), message.clone(), frames));
     let Ok(PeerFrame::Envelope(found)) = PeerFrame::decode(&bytes_of(&frame)) else { panic!("expected an envelope") };
-    assert_eq!(found, GroupEnvelope::Replica(GroupId(3), message, vec![Bytes::from_static(b"a frame and another")]));
+    assert_eq!(found, single(GroupId(3), message, vec![Bytes::from_static(b"a frame and another")]));
 }
 
 proptest! {

@@ -23,6 +23,7 @@
 pub mod backup;
 mod checkpoint;
 mod config;
+mod congestion;
 mod context;
 mod deadline;
 mod dispatch;
@@ -63,6 +64,7 @@ pub use crate::shard::checkpoint::delta::apply::CATALOG_FORMAT;
 #[cfg(test)]
 pub(crate) use crate::shard::config::{CONTROL_BYTES_MAX, SWITCH_BYTES_MAX};
 pub use crate::shard::config::{EXTENT_BYTES_MIN, GROUPS_MAX, RecoveryError, Remedy, SEGMENT_BYTES_MIN, ShardConfig};
+use crate::shard::congestion::{AppendWindow, FairQueue};
 use crate::shard::context::Context;
 pub use crate::shard::erasure::ErasureDeadline;
 use crate::shard::erasure::ErasureState;
@@ -123,6 +125,11 @@ struct Dispatcher {
     subscriptions: Subscriptions,
     replicator: Replicator,
     tier: Tier,
+    window: AppendWindow,
+    /// Whether `window` had room at the end of the last burst. A burst that finds it open is staged whole.
+    is_window_open: bool,
+    /// The appends that wait for `window`. They follow the requests in `deferred` and `paused`.
+    waiting: FairQueue,
     /// Requests waiting for space in the open extent, in arrival order. Bounded by the workers' limits on outstanding
     /// requests.
     deferred: VecDeque<Request>,
@@ -161,6 +168,8 @@ impl Shard {
 pub(crate) struct Timer {
     /// The time for which the timer is currently set.
     armed_us: Option<u64>,
+    /// The earliest deadline of the work that visits all groups. An idle extent and the window need no such visit.
+    work_at_us: Option<u64>,
     /// The time at which to write an idle extent, unless another extent is written first.
     idle_at_us: Option<u64>,
     /// The search for due streams continues with the first group from this ID on, in round-robin order.

@@ -16,7 +16,7 @@ use std::time::{Duration, SystemTime};
 
 use admin::AdminState;
 use cluster::WorkerClusterContext;
-use engine::driver::{Affinity, HostedShard, WorkerPort};
+use engine::driver::{Affinity, HostedShard, WorkerPort, deprioritize_thread, prioritize_thread};
 use kafka::context::KafkaWorker;
 use model::{NodeId, Pool};
 use node::auth::Authenticator;
@@ -37,6 +37,7 @@ use node::session::SessionRegistry;
 use node::settings::Settings;
 use node::settings::kafka_listeners::BoundListener;
 use node::shard_client::ShardClient;
+use node::shard_client::pump::Pump;
 use node::shard_client::router::Router;
 use node::shutdown_phase::{ShutdownPhase, ShutdownState};
 use node::usage::aggregator::{LocalUsageClient, UsageTotals};
@@ -59,6 +60,7 @@ use tokio::sync::watch;
 
 use self::busy_poll::BusyPoll;
 use self::listen::{ClientListener, PortApi};
+use self::shard_task::InlineShard;
 use crate::compaction::{self, MapMemory};
 use crate::ports::{Socket, WorkerSockets};
 use crate::worker::startup::ready::StartupBarrier;
@@ -119,7 +121,7 @@ pub(crate) fn run(config: WorkerConfig, settings: &Settings) -> std::io::Result<
         // Threads for blocking work must not compete for this thread's CPU.
         .on_thread_start(move || {
             affinity.iter().for_each(Affinity::restore);
-            telemetry::process::set_thread_nice(HELPER_NICE);
+            deprioritize_thread(HELPER_NICE);
         })
         .on_thread_park(move || hook.before_sleep())
         .build_local(LocalOptions::default())?;
@@ -154,11 +156,11 @@ async fn serve(
         admin,
         mut phase,
     } = config;
-    for shard in shards {
-        let running = shard.start().map_err(|error| std::io::Error::other(error.to_string()))?;
-        spawn_essential("shard", shard_task::run(running));
-    }
+    let start =
+        |shard: HostedShard| InlineShard::new(shard.start().map_err(|error| std::io::Error::other(error.to_string()))?);
+    let shards = shards.into_iter().map(start).collect::<Result<_, _>>()?;
     let index = port.worker();
+    prioritize_thread();
     if let Some(affinity) = affinity {
         affinity.pin(index.into());
     }
@@ -205,8 +207,7 @@ async fn serve(
         metrics,
     });
     worker.services.enable_audit_log(settings);
-    let shard_client = worker.services.shard_client.clone();
-    spawn_essential("shard reply pump", async move { shard_client.pump().await });
+    spawn_essential("shard", shard_task::run(shards, Pump::new(worker.services.shard_client.clone())));
     if is_first {
         // A rewind and the peer connections can wait for this task, and the startup for them.
         let own = Rc::clone(&worker);
@@ -236,8 +237,6 @@ async fn serve(
     });
     let monitor = Rc::clone(&worker.connections);
     spawn_essential("memory eviction", async move { monitor.run_eviction().await });
-    let monitor = Rc::clone(&worker.connections);
-    spawn_essential("send scheduler", async move { monitor.send_scheduler.run().await });
     watch_tokens(&worker);
     let shard_client = worker.services.shard_client.clone();
     worker.spawn_isolated("busy poll", async move { busy_poll.run(&shard_client).await });

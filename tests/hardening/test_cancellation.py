@@ -1,7 +1,10 @@
 """A cancelled request counts towards its tenant's memory until the shard has finished it.
+A congested shard refuses a cancelled append that still waits.
 
 The disk stalls while a file exists, so no test depends on how long a request takes.
 """
+
+import concurrent.futures
 
 import pytest
 
@@ -13,6 +16,10 @@ from harness.servers.millrace_process import faults_binary, wait_until
 MIB = 1 << 20
 GRPC = {"content-type": "application/grpc"}
 CANCEL = (8).to_bytes(4, "big")
+QUEUED = "millrace_shard_queued_appends_total"
+WAITING = "millrace_shard_deferred_requests"
+# More appends of a megabyte than the extents in flight can hold.
+FLOOD_COUNT = 40
 
 
 @pytest.fixture(scope="module")
@@ -100,3 +107,38 @@ def test_a_forwarded_read_stays_charged_until_its_leader_is_gone(tmp_path, drive
         assert charged(entry, "reads") == MIB
         leader.kill()
         wait_until(lambda: charged(entry, "reads") == 0, "the request has failed")
+
+
+def test_a_congested_shard_drops_only_the_appends_that_nobody_waits_for(tmp_path, driver):
+    server = DriveServer(tmp_path / "data", driver, [*SMALL, "--shards", "1"])
+    server.drive("add")
+    server.binary = faults_binary()
+    stall = tmp_path / "stall"
+    server.environment["MILLRACE_FAULTS"] = f"write:stall:while={stall},watchdog:limit=600000"
+    with server, concurrent.futures.ThreadPoolExecutor(FLOOD_COUNT) as pool:
+        basin = raw_http.Account(server.target).create_basin(name="noisy-basin")
+        flooded, stream = (basin.create_stream(name=name) for name in ("flooded", "s"))
+        stall.touch()
+        flood = [pool.submit(flooded.append, "x" * 1_000_000) for _ in range(FLOOD_COUNT)]
+        wait_until(lambda: charged(server, "bodies") > FLOOD_COUNT * 1_000_000, "the flood has arrived")
+        wait_until(lambda: 8 < server.metric(WAITING) <= server.metric(QUEUED), "appends wait for the window")
+
+        def send(connection, text, headers=()):
+            queued_before = server.metric(QUEUED)
+            stream_id = connection.open("POST", "/millrace.v1.RecordService/Append", GRPC | dict(headers), ends=False)
+            body = raw_grpc.framed(raw_grpc.append_request("noisy-basin", "s", text))
+            connection.send(raw_h2.frame(raw_h2.DATA, raw_h2.END_STREAM, stream_id, body))
+            wait_until(lambda: server.metric(QUEUED) > queued_before, "the append waits")
+            return stream_id
+
+        with raw_h2.Connection(server.target) as connection:
+            send(connection, b"closed")
+        with raw_h2.Connection(server.target) as connection:
+            connection.send(raw_h2.frame(raw_h2.RST_STREAM, 0, send(connection, b"reset"), CANCEL))
+            send(connection, b"expired", {"grpc-timeout": "1S"})
+            wait_until(lambda: server.metric("millrace_shard_shed_appends_total") == 2, "two appends are refused")
+        stall.unlink()
+        assert {response.result().status for response in flood} == {200}
+        wait_until(lambda: server.metric(WAITING) == 0, "nothing waits")
+        assert stream.append("last").status == 200
+        assert [record["body"] for record in stream.read(seq_num=0).json()["records"]] == ["closed", "last"]

@@ -55,6 +55,10 @@ pub enum Feature {
     SecondCopies,
     /// A stream's row states which records a recovery has replaced in the tier, so that reads avoid their local copies.
     ReplacedRecords,
+    /// A forwarded append names the connection of its client, and the time for which that client still waits.
+    ForwardedCallers,
+    /// One peer message carries the entries of several groups.
+    BatchedEntries,
 }
 
 /// The feature levels that a node stores in its data directory. They differ only during a finalization.
@@ -104,7 +108,7 @@ impl FeatureLevel {
 
 impl Feature {
     /// All features above [`FeatureLevel::BASE`].
-    pub const ALL: [Self; 17] = [
+    pub const ALL: [Self; 19] = [
         Self::SkipTimes,
         Self::UploadPositions,
         Self::CatalogDeltas,
@@ -122,6 +126,8 @@ impl Feature {
         Self::LostAndFound,
         Self::SecondCopies,
         Self::ReplacedRecords,
+        Self::ForwardedCallers,
+        Self::BatchedEntries,
     ];
 
     /// Returns the first level that has the feature.
@@ -142,6 +148,8 @@ impl Feature {
             | Self::ChunkReports
             | Self::ExactErasure
             | Self::ReplacedRecords
+            | Self::ForwardedCallers
+            | Self::BatchedEntries
             | Self::RetentionForEver => FeatureLevel(5),
         }
     }
@@ -172,6 +180,8 @@ impl Feature {
             Self::KeyChecks => "the check that a new encrypted stream has one key, with its option allow_multiple_keys",
             Self::SecondCopies => "second copies of the files that identify a node, from which a start repairs them",
             Self::ReplacedRecords => "a recovery after which the deleted keys of compacted streams stay deleted",
+            Self::ForwardedCallers => "fair turns and deadlines for the appends that another node forwards",
+            Self::BatchedEntries => "fewer messages between nodes under load",
             Self::PieceKindChecksums => "a more complete checksum in the checkpoints on the local disks",
             Self::RetentionForEver => {
                 "an INFINITE RETENTION instead of 7 days for new basins and topics and for Kafka's offsets, unless \

@@ -55,8 +55,10 @@ macro_rules! shown_as_text {
 pub(crate) use shown_as_text;
 
 /// A basin name: 8 to 48 bytes of `[a-z0-9-]`, starting and ending with a letter or digit.
+///
+/// It is a thin pointer, because every request has one.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct BasinName(Arc<str>);
+pub struct BasinName(Arc<Box<str>>);
 shown_as_text!(BasinName);
 
 impl TryFrom<&str> for BasinName {
@@ -74,7 +76,7 @@ impl TryFrom<&str> for BasinName {
         if !is_valid_edge(bytes.first()) || !is_valid_edge(bytes.last()) {
             return Err(InvalidName("basin name must begin and end with a lowercase letter or number"));
         }
-        Ok(Self(name.into()))
+        Ok(Self(Arc::new(name.into())))
     }
 }
 

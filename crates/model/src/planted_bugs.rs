@@ -331,6 +331,11 @@ mutations! {
     SessionNotPoisoned, "session-not-poisoned", "crates/sim/src/single_node/tampering.rs", "A session continues after one of its inputs has failed";
     DeferredOvertaken, "deferred-overtaken", "engine/src/shard/dispatch/events.rs", "An append that fits overtakes appends that are waiting for space";
     SessionEndOvertakes, "session-end-overtakes", "engine/src/shard/dispatch/events.rs", "The end of a session overtakes its appends that are waiting for space";
+    WindowReorders, "window-reorders", "engine/src/shard/congestion/queue.rs", "An append overtakes those of its session that are waiting for the window";
+    FlowKeepsItsTurn, "flow-keeps-its-turn", "engine/src/shard/congestion/queue.rs", "A client that sends much starves one that sends little";
+    GroupKeepsItsTurn, "group-keeps-its-turn", "engine/src/shard/congestion/queue.rs", "A busy Raft group starves the other appends of the same connection";
+    BackgroundStarves, "background-starves", "engine/src/priority.rs", "A busy shard never delivers its background events";
+    EntriesBatchedEarly, "entries-batched-early", "engine/src/event/envelope.rs", "A leader sends the entries of several groups in one message before the upgrade is finalized";
     PendingStreamExposedByDelete, "pending-stream-exposed-by-delete", "engine/src/stream/pending.rs", "A stream that is deleted while its creation is pending becomes visible (found by seed 45)";
     DeletedStreamReappears, "deleted-stream-reappears", "engine/src/stream/pending.rs", "Dropping a basin makes a deleted stream visible again (found by seed 45)";
     CreateInDroppingBasin, "create-in-dropping-basin", "engine/src/shard/groups.rs", "A stream is created in a basin whose drop is pending";

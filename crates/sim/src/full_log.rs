@@ -136,8 +136,15 @@ impl FullLogScenario {
         let value = vec![7; VALUE_BYTES];
         let record = NewRecord { key: Some(&key), value: Some(&value), ..NewRecord::default() };
         let batch = validate(build_batch(&[record], Compression::None, None), &Rules::default()).expect("valid");
-        let produce =
-            Produce { target, topic_id: TOPIC_ID, batch, leader_epoch: 0, guard: None, follows_unacknowledged: false };
+        let produce = Produce {
+            target,
+            topic_id: TOPIC_ID,
+            batch,
+            leader_epoch: 0,
+            guard: None,
+            follows_unacknowledged: false,
+            connection: 0,
+        };
         let reply = self.node.request(Op::Produce(Box::new(produce)))?;
         let is_accepted = matches!(reply, Reply::Appended(_));
         if !is_accepted && !matches!(reply, Reply::Failed(Failure::Unavailable(_))) {

@@ -18,6 +18,8 @@ mod kafka;
 mod mutants;
 mod node;
 mod oracle;
+#[cfg(any(test, feature = "mutations"))]
+mod overload;
 mod payload;
 mod plan;
 mod profile;

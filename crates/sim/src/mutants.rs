@@ -20,7 +20,7 @@ use crate::coverage::Fault;
 use crate::plan::Plan;
 use crate::run::{catch, catch_panics, run};
 use crate::violation::{Rule, Violation};
-use crate::{erasure, restore};
+use crate::{erasure, overload, restore};
 
 /// Options of `millrace-sim` that require the `mutations` feature.
 #[derive(Debug, Clone, Args)]
@@ -109,6 +109,7 @@ enum MutantScenario {
     Cluster(Scenario),
     Classes,
     Erasure,
+    Overload,
     Restore { has_kafka: bool, has_consumers: bool },
 }
 
@@ -146,7 +147,7 @@ impl MutantScenario {
             Self::Cluster(Scenario { nodes_count: 1, minutes: 3, has_tier: true, ..operated(Procedure::Copies) })
         } else if matches!(mutation, Mutation::SkipTimesIgnoreLevel | Mutation::DeltasIgnoreLevel) {
             Self::Cluster(Scenario { nodes_count: 1, has_upgrade: true, ..operated(Procedure::Copies) })
-        } else if mutation == Mutation::LevelCommittedEarly {
+        } else if matches!(mutation, Mutation::LevelCommittedEarly | Mutation::EntriesBatchedEarly) {
             Self::Cluster(Scenario { has_upgrade: true, ..cluster })
         } else if mutation == Mutation::AdoptionSkipsFence {
             Self::Cluster(Scenario { minutes: 2, has_tier: true, has_upgrade: true, ..operated(Procedure::Copies) })
@@ -166,6 +167,8 @@ impl MutantScenario {
             Self::Cluster(Scenario { kind: ScenarioKind::Damage, nodes_count, has_tier: true, ..cluster })
         } else if mutation == Mutation::FollowersSkipErasure {
             Self::Cluster(Scenario { has_tier: true, ..cluster })
+        } else if OVERLOAD_BUGS.contains(&mutation) {
+            Self::Overload
         } else if ERASURE_BUGS.contains(&mutation) {
             Self::Erasure
         } else if mutation.needs_drives() {
@@ -224,6 +227,9 @@ impl MutantRunner {
             }
             MutantScenario::Erasure => {
                 catch(|| erasure::run(seed)).err().map(|violation| violation.with_rule(Rule::Erasure))
+            }
+            MutantScenario::Overload => {
+                catch(|| overload::run(seed, 8)).err().map(|violation| violation.with_rule(Rule::Overload))
             }
             MutantScenario::Classes => {
                 classes::run(seed, 1, None).violation.map(|violation| violation.with_rule(Rule::Classes))
@@ -353,6 +359,8 @@ const DAMAGE_BUGS: [Mutation; 8] = [
     Mutation::CorruptChunkDropped,
     Mutation::TruncatedChunkTakenAsWhole,
 ];
+const OVERLOAD_BUGS: [Mutation; 4] =
+    [Mutation::WindowReorders, Mutation::FlowKeepsItsTurn, Mutation::GroupKeepsItsTurn, Mutation::BackgroundStarves];
 /// The bugs that leave deleted bytes beyond the erasure deadline.
 const ERASURE_BUGS: [Mutation; 6] = [
     Mutation::CorruptionStopsErasure,

@@ -130,6 +130,7 @@ rules! {
     Kafka, "Kafka records, offsets and assignments are neither lost nor duplicated";
     Subscriptions, "subscribers receive every record in order, and replicas agree on their positions";
     Erasure, "deleted bytes are gone at the erasure deadline";
+    Overload, "an overloaded shard keeps the order of appends, starves nothing and wastes no work";
     FeatureLevels, "no new format appears before every member requires its level";
     LogOwnership, "a log is opened only by the shards that wrote it";
 }

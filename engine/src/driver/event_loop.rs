@@ -3,13 +3,12 @@
 //!
 //! A *burst* is all input that is available at one time: I/O completions, messages and requests. The shard processes it
 //! event by event, followed by [`Event::BurstEnd`]. The loop then executes all effects in order, and finally wakes each
-//! affected worker and shard once.
+//! affected worker and shard once. [Background events](crate::priority) wait for a burst of their own.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use bytes::Bytes;
 use model::planted_bugs::planted;
 use model::{FeatureLevel, GroupId, Halt, NodeId, ShardId};
 use table::TableId;
@@ -33,11 +32,12 @@ use super::state_machine::StateMachine;
 use super::tier::TierRequest;
 use crate::allowances::ShardUsage;
 use crate::event::{
-    Conditions, Effect, Effects, Event, GroupEnvelope, GroupMessage, Now, Op, PeerMessage, PrepareFailure, ReplyTo,
-    ShardHeartbeat, TableJob,
+    Conditions, Effect, Effects, Event, GroupEnvelope, GroupMessage, Now, Op, PeerBatches, PeerMessage, PrepareFailure,
+    ReplicaMessage, ReplyTo, ShardHeartbeat, TableJob,
 };
 use crate::format::peer::SnapshotMessage;
 use crate::log::Lsn;
+use crate::priority::{BackgroundQueue, Competition};
 use crate::shard::{LongestSteps, ShardStats, SnapshotProgress, StepKind};
 
 /// The action that a driver takes after a burst with no more work.
@@ -49,19 +49,6 @@ pub(super) enum IdleAction {
     SleepUntil(Option<u64>),
     /// The shard is stopping, so exit the loop.
     Stop,
-}
-
-/// The way in which the writes of a burst are issued.
-#[derive(Debug, Clone, Copy)]
-enum WriteMode {
-    /// Submit them to the device asynchronously.
-    Async,
-    /// Write synchronously on this thread, which saves two thread switches but blocks other work. Never used in a
-    /// cluster, where peers expect heartbeats however slow the device is, nor if other drives hold streams.
-    Blocking,
-    /// Submit the write at the start of the next burst, after the entry has been sent to the followers. Their
-    /// acknowledgements include a network round trip, so they determine the latency of the append.
-    AfterReplication,
 }
 
 /// The event loop of one shard, with its device and its connections to the rest of the node.
@@ -76,12 +63,14 @@ pub(super) struct EventLoop<M, D> {
     effects: Effects,
     /// Completions that have not been delivered to the state machine yet.
     completions: Vec<Completion>,
-    /// Raft messages of this burst that carry no frames, batched by peer.
-    batched_messages: BTreeMap<NodeId, Vec<(GroupId, PeerMessage)>>,
+    background: BackgroundQueue,
+    /// True if the last burst had any foreground event.
+    had_foreground: bool,
+    peer_batches: PeerBatches,
     heartbeats: HeartbeatSender,
     /// The messages of this burst for groups that other nodes lead, by leader.
     group_messages: BTreeMap<NodeId, Vec<(GroupId, GroupMessage)>>,
-    /// Writes of this burst. Between bursts, holds the write deferred by [`WriteMode::AfterReplication`].
+    /// The writes that [`EventLoop::submit_io`] will submit.
     writes: Vec<ExtentWrite>,
     /// Follow requests cancelled in this burst. The cancellations are confirmed after the burst's replies.
     cancelled: Vec<(u16, u64)>,
@@ -97,7 +86,7 @@ pub(super) struct EventLoop<M, D> {
     /// Number of requests that may stage a frame, since the last write was issued. A reader at the tail sends a request
     /// after each append, but does not wait for the worker meanwhile.
     requests_since_write: usize,
-    /// See [`EventLoop::choose_write_mode`].
+    /// See [`EventLoop::should_block`].
     blocking_write_requests_max: usize,
     is_drain_delivered: bool,
     delivered_halt: Option<Halt>,
@@ -161,7 +150,9 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
             housekeeper,
             effects: Effects::default(),
             completions: Vec::new(),
-            batched_messages: BTreeMap::new(),
+            background: BackgroundQueue::default(),
+            had_foreground: false,
+            peer_batches: PeerBatches::default(),
             heartbeats: HeartbeatSender::default(),
             group_messages: BTreeMap::new(),
             writes: Vec::new(),
@@ -209,16 +200,31 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
         self.machine.start(now, &mut self.effects);
         self.execute_effects();
         self.publish_stats(now.mono_us);
+        self.submit_io();
     }
 
-    /// Processes one burst and returns the number of events in it.
-    pub(super) fn run_burst(&mut self) -> usize {
-        if self.has_deferred_write() {
-            self.submit_writes();
-        }
+    /// Processes the available foreground events. The driver then sends the messages to peers if that is its job, and
+    /// calls [`EventLoop::submit_io`].
+    pub(super) fn run_burst(&mut self) {
         self.send_coalesced_heartbeats();
+        self.had_foreground = self.process_events();
+        // A blocking write has completed by now, and its append need not wait for another turn.
+        if !self.completions.is_empty() {
+            self.had_foreground |= self.process_events();
+        }
+    }
+
+    /// Submits the disk reads and writes of the last burst or slice.
+    pub(super) fn submit_io(&mut self) {
+        for write in self.writes.drain(..) {
+            self.device.write(write);
+        }
+        self.device.submit();
+    }
+
+    fn process_events(&mut self) -> bool {
         if !self.has_work() {
-            return 0;
+            return false;
         }
         for (range, file) in self.files.take_opened() {
             self.start_read(range, file);
@@ -226,9 +232,44 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
         let now = self.context.shared.clock.now();
         self.profiler.watch.reset();
         let (count, now) = self.deliver_events(now);
-        if count == 0 {
-            return 0;
+        if count > 0 {
+            self.end_burst(now);
         }
+        count > 0
+    }
+
+    /// Returns true if background events are waiting for a later burst.
+    pub(super) fn has_background(&self) -> bool {
+        !self.background.is_empty()
+    }
+
+    /// Delivers the background events that are due, in a burst of their own. Returns true if there were any, and the
+    /// driver then continues as after [`EventLoop::run_burst`].
+    pub(super) fn run_background(&mut self) -> bool {
+        if self.background.is_empty() {
+            return false;
+        }
+        let competition = match (self.had_foreground, self.machine.is_log_filling()) {
+            (false, _) => Competition::None,
+            (true, false) => Competition::Foreground,
+            (true, true) => Competition::ForegroundInFullLog,
+        };
+        let mut now = self.context.shared.clock.now();
+        let Some(slice_us) = self.background.slice_us(now.mono_us, competition) else { return false };
+        let end_us = now.mono_us + slice_us;
+        self.profiler.watch.reset();
+        while now.mono_us < end_us
+            && let Some(event) = self.background.pop()
+        {
+            self.profiler.step(&mut self.machine, now, event, &mut self.effects);
+            now = self.context.shared.clock.now();
+        }
+        self.background.end_slice(now.mono_us);
+        self.end_burst(now);
+        true
+    }
+
+    fn end_burst(&mut self, now: Now) {
         self.profiler.step(&mut self.machine, now, Event::BurstEnd, &mut self.effects);
         if !self.machine.has_unrecorded_loss() {
             self.housekeeper.remove_loss_marker();
@@ -242,15 +283,9 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
         if now.mono_us - self.stats_published_us >= STATS_INTERVAL_US {
             self.publish_stats(now.mono_us);
         }
-        count
     }
 
-    /// Returns whether a write is deferred to the next burst, so that messages to peers can be sent first.
-    pub(super) const fn has_deferred_write(&self) -> bool {
-        !self.writes.is_empty()
-    }
-
-    /// Prepares to sleep after a burst with little or no work. Unless this returns [`IdleAction::Continue`], the next
+    /// Prepares to sleep after a burst. Unless this returns [`IdleAction::Continue`], the next
     /// input rings the doorbell, and the driver must call [`EventLoop::on_wake`] after sleeping.
     pub(super) fn prepare_sleep(&mut self) -> IdleAction {
         if self.is_stopped() {
@@ -258,7 +293,8 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
         }
         let publish_at_us = self.publish_stats_if_due();
         self.context.inbox().doorbell.announce_sleep();
-        if self.has_input() || self.has_deferred_write() {
+        // A new allowance may have caused a write.
+        if self.has_input() || self.has_background() || !self.writes.is_empty() {
             self.context.inbox().doorbell.cancel_sleep();
             return IdleAction::Continue;
         }
@@ -320,7 +356,8 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
         // A new allowance may have changed the usage, which needs another renewal.
         self.stats_published_us = now_us;
         self.are_stats_current = self.renewed_usage == Some(self.machine.usage());
-        let drained = self.is_drain_delivered && self.machine.is_idle() && self.outbox.is_empty();
+        let drained =
+            self.is_drain_delivered && self.machine.is_idle() && self.outbox.is_empty() && !self.has_background();
         let mut stats = self.machine.stats();
         stats.longest_steps = LongestSteps { work: stats.longest_steps.work, ..self.profiler.longest };
         let conditions = stats.health;
@@ -371,14 +408,17 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
             || self.timer_at_us.is_some_and(|at_us| at_us <= self.context.shared.clock.mono_us())
     }
 
-    /// Delivers all available events to the state machine. Returns their number and the time afterwards.
+    /// Delivers all available foreground events to the state machine. Returns their number and the time afterwards.
     fn deliver_events(&mut self, now: Now) -> (usize, Now) {
-        let Self { machine, device, files, context, effects, completions, failure_log, profiler, .. } = self;
+        let Self { machine, device, files, context, effects, completions, failure_log, profiler, background, .. } =
+            self;
         let inbox = context.inbox();
         let mut count = 0;
         let mut step = |event| {
-            count += 1;
-            profiler.step(machine, now, event, effects);
+            if let Some(event) = background.hold_back(now.mono_us, event) {
+                count += 1;
+                profiler.step(machine, now, event, effects);
+            }
         };
         inbox.heartbeats.drain().for_each(&mut step);
         if let Some(event) = context.shared.tier.as_ref().and_then(|tier| tier.halt_event(&mut self.delivered_halt)) {
@@ -425,18 +465,15 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
         for _ in 0..inbox.peer_messages.len() {
             let Some((from, envelope)) = inbox.peer_messages.pop() else { break };
             match envelope {
-                GroupEnvelope::Replica(group, message, frames) => {
-                    step(Event::Peer { from, group, message, frames: frames.into_iter().next().unwrap_or_default() });
+                GroupEnvelope::Replicas(messages) => {
+                    for ReplicaMessage { group, message, mut frames } in messages {
+                        step(Event::Peer { from, group, message, frames: frames.pop().unwrap_or_default() });
+                    }
                 }
                 GroupEnvelope::Groups(messages) => {
                     messages.into_iter().for_each(|(to, message)| step(Event::Group { to, message }));
                 }
                 GroupEnvelope::Heartbeats(_) => unreachable!("heartbeats have their own queue"),
-                GroupEnvelope::Batch(messages) => {
-                    for (group, message) in messages {
-                        step(Event::Peer { from, group, message, frames: Bytes::new() });
-                    }
-                }
             }
         }
         if self.timer_at_us.is_some_and(|at_us| at_us <= now.mono_us) {
@@ -465,13 +502,13 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
     }
 
     fn deliver_requests(&mut self, mut now: Now) -> usize {
-        let Self { machine, context, effects, cancelled, profiler, requests_since_write, .. } = self;
+        let Self { machine, context, effects, cancelled, profiler, requests_since_write, background, .. } = self;
         let mut steps = 0;
-        let taken = context.inbox().take_requests(self.turn, |request| {
+        context.inbox().take_requests(self.turn, |request| {
             if let Op::CancelFollow(token) = request.op {
                 cancelled.push((request.reply_to.worker, token));
             }
-            let event = Event::Request(request);
+            let Some(event) = background.hold_back(now.mono_us, Event::Request(request)) else { return };
             *requests_since_write += usize::from(matches!(StepKind::of(&event), StepKind::Append | StepKind::Change));
             profiler.step(machine, now, event, effects);
             steps += 1;
@@ -481,7 +518,7 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
             }
         });
         self.turn = self.turn.wrapping_add(1);
-        taken
+        steps
     }
 
     /// Executes all effects in order, and wakes the affected workers and shards. After its drive has failed, the shard
@@ -500,63 +537,48 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
             self.context.shared.leaders.notify();
         }
         self.send_batches();
+        let has_new_write = !self.writes.is_empty();
         for (worker, token) in std::mem::take(&mut self.cancelled) {
             self.respond(worker, ShardResponse::FollowCancelled(token));
         }
-        let write_mode = self.choose_write_mode();
-        if !self.writes.is_empty() {
-            self.requests_since_write = 0;
+        // Wake the workers first, so that finished replies do not wait for a blocking write.
+        self.wake();
+        if self.should_block() {
+            let published = self.context.published_stats();
+            let _operation = self.context.inbox().io_watch.begin();
+            for write in self.writes.drain(..) {
+                published.set_blocking_write_bytes(write.bytes.len());
+                self.completions.push(write.perform(self.context.drive().durability()));
+            }
+            published.set_blocking_write_bytes(0);
         }
-        match write_mode {
-            WriteMode::Blocking => {
-                // Wake the workers first, so that finished replies do not wait for the write.
-                self.wake();
-                let published = self.context.published_stats();
-                let _operation = self.context.inbox().io_watch.begin();
-                for write in self.writes.drain(..) {
-                    published.set_blocking_write_bytes(write.bytes.len());
-                    self.completions.push(write.perform(self.context.drive().durability()));
-                }
-                published.set_blocking_write_bytes(0);
-            }
-            WriteMode::AfterReplication => self.wake(),
-            WriteMode::Async => {
-                self.submit_writes();
-                self.wake();
-            }
+        if has_new_write {
+            self.requests_since_write = 0;
         }
     }
 
     /// Sends the messages that this burst has collected for each peer.
     fn send_batches(&mut self) {
-        while let Some((to, messages)) = self.batched_messages.pop_first() {
-            self.send_to_peer(to, GroupEnvelope::from_messages(messages));
-        }
+        let mut batches = std::mem::take(&mut self.peer_batches);
+        batches.drain().for_each(|(to, envelope)| self.send_to_peer(to, envelope));
+        self.peer_batches = batches;
         while let Some((to, messages)) = self.group_messages.pop_first() {
             self.send_to_peer(to, GroupEnvelope::Groups(messages));
         }
     }
 
-    /// Chooses how to issue the writes of this burst. Only a lone write gets special treatment: it is small and covers
-    /// few requests, no I/O is in flight, and no requests are queued.
-    fn choose_write_mode(&self) -> WriteMode {
-        let is_lone = self.writes.len() == 1
-            && self.writes[0].bytes.len() <= self.context.shared.blocking_write_bytes_max
+    /// Returns true if this thread should perform the burst's write itself, which saves two thread switches.
+    ///
+    /// The write must be small and cover few requests, with no other I/O or request waiting. The shard never blocks in
+    /// a cluster, where peers expect heartbeats however slow the device is, nor if other drives hold streams.
+    fn should_block(&self) -> bool {
+        let shared = &self.context.shared;
+        matches!(&self.writes[..], [write] if write.bytes.len() <= shared.blocking_write_bytes_max)
+            && shared.peers.is_none()
             && self.requests_since_write <= self.blocking_write_requests_max
             && self.device.in_flight() == 0
-            && !self.context.inbox().has_requests();
-        match &self.context.shared.peers {
-            None if is_lone && !self.context.shared.drives.needs_isolation() => WriteMode::Blocking,
-            Some(_) if is_lone && self.requests_since_write > 0 => WriteMode::AfterReplication,
-            None | Some(_) => WriteMode::Async,
-        }
-    }
-
-    fn submit_writes(&mut self) {
-        for write in self.writes.drain(..) {
-            self.device.write(write);
-        }
-        self.device.submit();
+            && !self.context.inbox().has_requests()
+            && !shared.drives.needs_isolation()
     }
 
     fn execute_effect(&mut self, effect: Effect) {
@@ -572,6 +594,7 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
             Effect::PublishReplicas => self.have_replicas_changed = true,
             Effect::WriteExtent { lsn, segment, offset, bytes } => {
                 let file = self.files.open.for_write(segment);
+                self.context.drive().io_limit.note_log_write();
                 self.housekeeper.set_written_end(Lsn(lsn.0 + bytes.len() as u64));
                 self.writes.push(ExtentWrite { lsn, file, offset, bytes });
             }
@@ -626,11 +649,7 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
                 if let PeerMessage::Snapshot(SnapshotMessage::Rows { next: None, .. }) = message {
                     self.context.shared.leaders.snapshot_events.record(SnapshotEvent::Sent(to), group);
                 }
-                if frames.is_empty() && matches!(message, PeerMessage::Raft(_)) {
-                    self.batched_messages.entry(to).or_default().push((group, message));
-                } else {
-                    self.send_to_peer(to, GroupEnvelope::Replica(group, message, frames));
-                }
+                self.peer_batches.push(self.delivered_level, to, ReplicaMessage { group, message, frames });
             }
             Effect::SendHeartbeat { to, heartbeat } => self.send_heartbeat(to, heartbeat),
             Effect::SendGroup { to, message } => self.send_to_group(to, message),

@@ -70,11 +70,16 @@ pub(super) fn run<M: StateMachine>(
     context: &ShardContext,
     doorbell: OwnedFd,
 ) {
+    super::prioritize_thread();
     executor.run(async {
         let fd = PollableFd::new(doorbell).expect("this runs on an executor");
         let mut state = PollState::new();
         loop {
-            while !event_loop.is_stopped() && event_loop.run_burst() > 0 {}
+            event_loop.run_burst();
+            event_loop.submit_io();
+            if event_loop.run_background() {
+                event_loop.submit_io();
+            }
             match event_loop.prepare_sleep() {
                 IdleAction::Continue => {}
                 IdleAction::Stop => return,

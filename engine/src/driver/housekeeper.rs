@@ -38,6 +38,7 @@ use super::io::segment_files::{
 };
 use super::io::stall::WatchedOperation;
 use super::mailbox::Inbox;
+use crate::driver::io::limit::IoLimit;
 use crate::event::{CheckpointPart, Event, PrepareFailure, TableJob};
 use crate::log::buffer::AlignedBuf;
 use crate::log::{BLOCK_BYTES, Lsn, SegmentNo};
@@ -84,7 +85,13 @@ pub(super) struct Housekeeper {
 
 impl Housekeeper {
     /// Starts the thread, which sends its results to `inbox`.
-    pub(super) fn start(log: LogDir, segment_bytes: u64, direct: bool, inbox: Arc<Inbox>) -> io::Result<Self> {
+    pub(super) fn start(
+        log: LogDir,
+        segment_bytes: u64,
+        direct: bool,
+        inbox: Arc<Inbox>,
+        io_limit: IoLimit,
+    ) -> io::Result<Self> {
         log.forget_end()?;
         let marked_log = log.has_loss_marker().then(|| log.clone());
         let tables = IndexBuilder::start(log.clone(), direct, Arc::clone(&inbox))?;
@@ -99,6 +106,7 @@ impl Housekeeper {
             inbox: Arc::clone(&inbox),
             written_end: Arc::clone(&written_end),
             records_end: Arc::clone(&records_end),
+            io_limit,
             job_queue,
             checkpoint: None,
             erasure: None,
@@ -106,6 +114,7 @@ impl Housekeeper {
         };
         let thread = thread::Builder::new().name("housekeeper".to_owned()).spawn(move || {
             let _guard = ExitOnPanic;
+            super::deprioritize_thread(NICE);
             run_jobs(state);
         })?;
         let scrub_state = Arc::default();
@@ -195,6 +204,7 @@ struct HousekeeperState {
     written_end: Arc<AtomicU64>,
     /// See [`Housekeeper::record_end_at_stop`].
     records_end: Arc<AtomicBool>,
+    io_limit: IoLimit,
     job_queue: Receiver<HousekeeperJob>,
     /// The checkpoint that is being written.
     checkpoint: Option<CheckpointFiles>,
@@ -492,12 +502,12 @@ impl HousekeeperState {
     /// `segment`.
     fn zero_fill_mode(&self, segment: SegmentNo) -> ZeroFillMode {
         let written_end = self.written_end.load(Ordering::Relaxed);
-        if written_end == 0 {
-            ZeroFillMode::FullSpeed
-        } else if written_end + self.segment_bytes / 4 >= segment.0 * self.segment_bytes {
+        if written_end > 0 && written_end + self.segment_bytes / 4 >= segment.0 * self.segment_bytes {
             ZeroFillMode::Skip
-        } else {
+        } else if written_end > 0 && self.io_limit.is_log_busy() {
             ZeroFillMode::Throttled
+        } else {
+            ZeroFillMode::FullSpeed
         }
     }
 
@@ -513,7 +523,9 @@ impl HousekeeperState {
                 self.checkpoint = Some(CheckpointFiles::begin(&self.log)?);
                 Ok(())
             }
-            CheckpointPart::Bytes(bytes) => self.checkpoint.as_mut().ok_or_else(not_started)?.write(&self.log, &bytes),
+            CheckpointPart::Bytes(bytes) => {
+                self.checkpoint.as_mut().ok_or_else(not_started)?.write(&self.log, &bytes, &self.io_limit)
+            }
             CheckpointPart::Commit => {
                 self.checkpoint.take().ok_or_else(not_started)?.commit(&self.log)?;
                 self.dir_file.sync_all()
@@ -539,10 +551,11 @@ impl CheckpointFiles {
         Ok(Self { first, second, unsynced: 0 })
     }
 
-    fn write(&mut self, log: &LogDir, bytes: &[u8]) -> io::Result<()> {
+    fn write(&mut self, log: &LogDir, bytes: &[u8], io_limit: &IoLimit) -> io::Result<()> {
         self.first.write_all(bytes)?;
         self.unsynced += bytes.len();
-        let syncs = self.unsynced >= UNSYNCED_BYTES_MAX;
+        // With a single sync at the end, appends would queue behind the whole checkpoint, which can be a gigabyte.
+        let syncs = self.unsynced >= io_limit.in_flight_bytes_max();
         if syncs {
             self.unsynced = 0;
             self.first.sync_data()?;
@@ -579,9 +592,8 @@ impl CheckpointFiles {
     }
 }
 
-/// Sync interval of a checkpoint in bytes. With a single sync at the end, appends would queue behind the whole
-/// checkpoint, which is a gigabyte for ten million streams.
-const UNSYNCED_BYTES_MAX: usize = 1 << 20;
+/// Appends soon need what the housekeeper prepares, so its priority is above that of other background work.
+const NICE: i32 = 5;
 /// The first segment of a log. Nothing is acknowledged before it exists.
 const FIRST_SEGMENT: SegmentNo = SegmentNo(1);
 /// Offloads zero-filling to the device (Linux 6.17 and later). If the kernel or device rejects it, the housekeeper

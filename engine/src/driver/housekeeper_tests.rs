@@ -9,6 +9,7 @@ struct Fixture {
     log: LogDir,
     inbox: Arc<Inbox>,
     housekeeper: Housekeeper,
+    io_limit: IoLimit,
 }
 
 fn fixture(segment_bytes: u64) -> Fixture {
@@ -16,8 +17,10 @@ fn fixture(segment_bytes: u64) -> Fixture {
     let log = LogDir::new(dir.path(), ShardId(0));
     fs::create_dir_all(log.path()).unwrap();
     let inbox = Arc::new(Inbox::new(Vec::new()).unwrap());
-    let housekeeper = Housekeeper::start(log.clone(), segment_bytes, true, Arc::clone(&inbox)).unwrap();
-    Fixture { _dir: dir, log, inbox, housekeeper }
+    let io_limit = IoLimit::always_busy();
+    let housekeeper =
+        Housekeeper::start(log.clone(), segment_bytes, true, Arc::clone(&inbox), io_limit.clone()).unwrap();
+    Fixture { _dir: dir, log, inbox, housekeeper, io_limit }
 }
 
 impl Fixture {
@@ -49,6 +52,7 @@ fn state(fixture: &Fixture) -> HousekeeperState {
         direct: true,
         inbox: Arc::clone(&fixture.inbox),
         written_end: Arc::default(),
+        io_limit: fixture.io_limit.clone(),
         job_queue: bounded(1).1,
         checkpoint: None,
         erasure: None,
@@ -188,9 +192,9 @@ fn a_full_disk_leaves_one_checkpoint_copy_and_removes_the_older_one() {
     let [first, second] = CheckpointCopy::ALL.map(|copy| fixture.log.checkpoint(copy));
     fs::write(&second, b"older").unwrap();
     let mut copies = CheckpointFiles::begin(&fixture.log).unwrap();
-    copies.write(&fixture.log, b"one ").unwrap();
+    copies.write(&fixture.log, b"one ", &fixture.io_limit).unwrap();
     copies.second = Some(fs::OpenOptions::new().write(true).open("/dev/full").unwrap());
-    copies.write(&fixture.log, b"two").unwrap();
+    copies.write(&fixture.log, b"two", &fixture.io_limit).unwrap();
     assert!(copies.second.is_none() && !fixture.log.checkpoint_tmp(CheckpointCopy::Second).exists());
     copies.commit(&fixture.log).unwrap();
     assert_eq!(fs::read(&first).unwrap(), b"one two");
@@ -226,6 +230,8 @@ fn zero_fill_mode_depends_on_the_log_writers_position() {
         state.written_end.store(written_end, Ordering::Relaxed);
         assert_eq!(state.zero_fill_mode(SegmentNo(segment)), mode, "{written_end} {segment}");
     }
+    let on_idle_drive = HousekeeperState { io_limit: IoLimit::default(), ..state };
+    assert_eq!(on_idle_drive.zero_fill_mode(SegmentNo(2)), ZeroFillMode::FullSpeed);
 }
 
 #[test]

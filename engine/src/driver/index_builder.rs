@@ -45,8 +45,7 @@ impl IndexBuilder {
         let state = IndexBuilderState { log, dir_file, direct, inbox, rows: Vec::new() };
         let thread = thread::Builder::new().name("tables".to_owned()).spawn(move || {
             let _guard = ExitOnPanic;
-            // The thread also works if its priority cannot be changed.
-            let _ = rustix::process::setpriority_process(None, NICE);
+            super::deprioritize_thread(NICE);
             state.run_jobs(&job_queue);
         })?;
         Ok(Self { jobs: Some(jobs), thread: Some(thread) })

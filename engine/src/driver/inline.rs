@@ -1,8 +1,8 @@
 //! The inline driver: runs a shard on a worker's thread, so there is no thread switch between the connection and the
 //! log (docs/contributors/design/runtime.md#drivers).
 //!
-//! The worker's runtime polls a [`RunningShard`] like any other task. It calls [`RunningShard::run_burst`] while there
-//! is much work, and then [`RunningShard::prepare_sleep`] to learn how long to sleep.
+//! The worker's runtime polls a [`RunningShard`] like any other task. In each poll, it runs a burst and a slice of
+//! background work, and then calls [`RunningShard::prepare_sleep`] to learn how long to sleep.
 //!
 //! Input from workers (including this one), other shards and helper threads wakes the task. I/O completions make
 //! [`RunningShard::eventfd`] readable.
@@ -66,19 +66,29 @@ impl Debug for RunningShard {
 
 /// An [`EventLoop`] with its state machine and device types erased.
 trait DynEventLoop: Send {
-    fn run_burst(&mut self) -> usize;
-    fn has_deferred_write(&self) -> bool;
+    fn run_burst(&mut self);
+    fn submit_io(&mut self);
+    fn run_background(&mut self) -> bool;
+    fn has_background(&self) -> bool;
     fn prepare_sleep(&mut self) -> IdleAction;
     fn on_wake(&self);
 }
 
 impl<M: StateMachine + Send, D: Device + Send> DynEventLoop for EventLoop<M, D> {
-    fn run_burst(&mut self) -> usize {
-        Self::run_burst(self)
+    fn run_burst(&mut self) {
+        Self::run_burst(self);
     }
 
-    fn has_deferred_write(&self) -> bool {
-        Self::has_deferred_write(self)
+    fn submit_io(&mut self) {
+        Self::submit_io(self);
+    }
+
+    fn run_background(&mut self) -> bool {
+        Self::run_background(self)
+    }
+
+    fn has_background(&self) -> bool {
+        Self::has_background(self)
     }
 
     fn prepare_sleep(&mut self) -> IdleAction {
@@ -117,20 +127,33 @@ impl HostedShard {
 }
 
 impl RunningShard {
-    /// Processes one burst and returns the number of events in it.
-    pub fn run_burst(&mut self) -> usize {
+    /// Processes the available foreground events. The worker then sends the messages to peers, and calls
+    /// [`RunningShard::submit_io`].
+    pub fn run_burst(&mut self) {
         let _guard = ExitOnPanic;
         self.stop_if_drive_failed();
-        self.event_loop.as_mut().map_or(0, |event_loop| event_loop.run_burst())
+        self.event_loop.iter_mut().for_each(|event_loop| event_loop.run_burst());
     }
 
-    /// Returns whether the last burst deferred its write, so that the worker can send to peers first.
+    /// Submits the disk reads and writes of the last burst or slice.
+    pub fn submit_io(&mut self) {
+        let _guard = ExitOnPanic;
+        self.event_loop.iter_mut().for_each(|event_loop| event_loop.submit_io());
+    }
+
+    /// Runs a slice of background work if one is due. If it returns true, the worker continues as after a burst.
+    pub fn run_background(&mut self) -> bool {
+        let _guard = ExitOnPanic;
+        self.event_loop.as_mut().is_some_and(|event_loop| event_loop.run_background())
+    }
+
+    /// Returns true if background work is waiting. The worker should run its other tasks before the next burst.
     #[must_use]
-    pub fn has_deferred_write(&self) -> bool {
-        self.event_loop.as_ref().is_some_and(|event_loop| event_loop.has_deferred_write())
+    pub fn has_background(&self) -> bool {
+        self.event_loop.as_ref().is_some_and(|event_loop| event_loop.has_background())
     }
 
-    /// Prepares to sleep after a burst with little or no work. Unless this returns [`HostedIdleAction::Continue`], call
+    /// Prepares to sleep after a burst. Unless this returns [`HostedIdleAction::Continue`], call
     /// [`RunningShard::on_wake`] after sleeping.
     ///
     /// New input wakes `task`. I/O completions make the eventfd readable instead.
@@ -195,8 +218,14 @@ fn build<M: StateMachine + Send + 'static>(
     let ShardSetup { context, log, config, direct } = setup;
     let failed = || StartError::io("start background I/O for", log.path());
     let inbox = Arc::clone(context.inbox());
-    let housekeeper =
-        Housekeeper::start(log.clone(), config.segment_bytes, direct, Arc::clone(&inbox)).map_err(failed())?;
+    let housekeeper = Housekeeper::start(
+        log.clone(),
+        config.segment_bytes,
+        direct,
+        Arc::clone(&inbox),
+        context.drive().io_limit.clone(),
+    )
+    .map_err(failed())?;
     let files = isolation::start_files(&context, files).map_err(failed())?;
     if has_ring {
         let ring = isolation::start_ring(&context).map_err(failed())?;

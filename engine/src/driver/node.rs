@@ -722,7 +722,9 @@ fn run_shard_thread<M: StateMachine + Send + 'static>(
     }
     let io_failed = || StartError::io("start background I/O for", log.path());
     let inbox = context.inbox();
-    let housekeeper = Housekeeper::start(log.clone(), segment_bytes, direct, Arc::clone(inbox)).map_err(io_failed())?;
+    let housekeeper =
+        Housekeeper::start(log.clone(), segment_bytes, direct, Arc::clone(inbox), context.drive().io_limit.clone())
+            .map_err(io_failed())?;
     let executor = glommio::executor().map_err(|reason| {
         StartError::Driver(format!(
             "cannot create a glommio executor: {reason}. Check the locked-memory limit (ulimit -l), or use \

@@ -92,7 +92,9 @@ fn run_hosted(shard: HostedShard) {
     let bell = Arc::new(EventfdWaker(eventfd(0, EventfdFlags::NONBLOCK).unwrap()));
     let waker = Waker::from(Arc::clone(&bell));
     loop {
-        while shard.run_burst() > 0 {}
+        shard.run_burst();
+        shard.run_background();
+        shard.submit_io();
         let timeout = match shard.prepare_sleep(&waker) {
             HostedIdleAction::Continue => continue,
             HostedIdleAction::Stop => return,
@@ -397,6 +399,8 @@ fn reply_in_the_failing_burst() -> Reply {
         let mut reply = None;
         while reply.is_none() {
             shard.run_burst();
+            shard.run_background();
+            shard.submit_io();
             port.drain(|token, it| {
                 if token == 2 {
                     reply = Some(it);

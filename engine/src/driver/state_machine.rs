@@ -19,6 +19,10 @@ pub(super) trait StateMachine: Debug {
     fn last_step(&self) -> (StepKind, u64);
     /// See [`Shard::is_idle`].
     fn is_idle(&self) -> bool;
+    /// See [`Shard::is_log_filling`].
+    fn is_log_filling(&self) -> bool {
+        false
+    }
     /// See [`Shard::stats`].
     fn stats(&self) -> ShardStats;
     /// See [`Shard::replicas`].
@@ -72,6 +76,10 @@ impl StateMachine for Shard {
 
     fn is_idle(&self) -> bool {
         Self::is_idle(self)
+    }
+
+    fn is_log_filling(&self) -> bool {
+        Self::is_log_filling(self)
     }
 
     fn stats(&self) -> ShardStats {

@@ -143,7 +143,7 @@ impl WorkerPort {
     /// # Errors
     ///
     /// Returns the operation if no slot is free. It has had no effect, and the client may retry. Operations without a
-    /// reply ([`Op::EndSession`], [`Op::CancelFollow`]) are never rejected.
+    /// reply, such as [`Op::EndSession`], are never rejected.
     #[expect(clippy::result_large_err, reason = "the rejected operation is returned for a retry without a copy")]
     pub fn send(&mut self, shard: ShardId, token: u64, arrived_us: u64, op: Op) -> Result<(), Op> {
         self.send_forwarded(None, shard, token, arrived_us, op)
@@ -460,9 +460,9 @@ impl OpenRequests {
     }
 }
 
-/// Operations without a reply take no slot. There is at most one for each follow and each session.
+/// Operations without a reply take no slot. There is at most one for each follow, append and session.
 const fn has_reply(op: &Op) -> bool {
-    !matches!(op, Op::CancelFollow(_) | Op::EndSession(_))
+    !matches!(op, Op::CancelFollow(_) | Op::CancelAppend(_) | Op::EndSession(_))
 }
 
 /// Maximum number of responses that a worker takes from one shard at a time.

@@ -1,5 +1,7 @@
 //! Requests that append a batch to a stream or to a Kafka partition.
 
+use std::num::NonZeroU32;
+
 use coordinators::producers::Guard;
 use model::kafka::{KafkaBatch, TopicId};
 use model::writer::AppendWriter;
@@ -26,6 +28,28 @@ pub struct Append {
     pub origin: Option<Box<Origin>>,
     /// Present if the append is idempotent.
     pub writer: Option<Box<AppendWriter>>,
+    /// The client that waits for an append outside a session.
+    pub caller: Caller,
+}
+
+/// The facts about the client of an append that matter under an overload.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Caller {
+    /// Identifies the connection among those of its node. Connections take turns, and a collision only shares a turn.
+    pub connection: u32,
+    /// The time for which the client still waits, counted from `Request::arrived_us`.
+    pub timeout_us: Option<NonZeroU32>,
+}
+
+/// Identifies an append whose client has cancelled its call.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Cancellation {
+    /// The group of the stream.
+    pub group: GroupId,
+    /// See [`Caller::connection`].
+    pub connection: u32,
+    /// The token with which the same worker has sent the append.
+    pub token: u64,
 }
 
 impl Append {
@@ -41,6 +65,7 @@ impl Append {
             session: None,
             origin: None,
             writer: None,
+            caller: Caller { connection: 0, timeout_us: None },
         }
     }
 }
@@ -60,6 +85,8 @@ pub struct Produce {
     pub guard: Option<Guard>,
     /// True if the connection has carried an earlier batch of the producer for this partition that is not acknowledged.
     pub follows_unacknowledged: bool,
+    /// See [`Caller::connection`].
+    pub connection: u32,
 }
 
 /// The ID of an append session.

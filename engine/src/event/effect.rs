@@ -1,11 +1,9 @@
 //! The inputs ([`Event`]) and outputs ([`Effect`]) of a shard. The driver handles all interaction with workers, disks,
 //! timers and other groups.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use coordinators::consumer_groups::Eviction;
-use model::{BasinChange, BasinId, FeatureLevel, GroupId, Halt, NodeId, ShardId, TokenChange};
+use model::{BasinChange, BasinId, FeatureLevel, GroupId, Halt, NodeId, TokenChange};
 use table::TableId;
 
 use super::reply::Reply;
@@ -352,95 +350,6 @@ pub enum GroupMessage {
     Abandoned(Abandonment, GroupId),
 }
 
-/// One or more messages from another node, each addressed to a group.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum GroupEnvelope {
-    /// A message and its frames, from another replica of the group.
-    Replica(GroupId, PeerMessage, Vec<Bytes>),
-    /// Messages from other groups, each with its destination. Peer protocol 9 allows only one.
-    Groups(Vec<(GroupId, GroupMessage)>),
-    /// Messages without frames for several groups. A shard batches the Raft messages of one burst in this way.
-    Batch(Vec<(GroupId, PeerMessage)>),
-    /// The coalesced heartbeats of a node's shards.
-    Heartbeats(Vec<ShardHeartbeat>),
-}
-
-impl GroupEnvelope {
-    /// Wraps messages without frames that go to the same node.
-    pub(crate) fn from_messages(mut messages: Vec<(GroupId, PeerMessage)>) -> Self {
-        match messages.pop() {
-            Some((group, message)) if messages.is_empty() => Self::Replica(group, message, Vec::new()),
-            last => {
-                messages.extend(last);
-                Self::Batch(messages)
-            }
-        }
-    }
-
-    /// Splits the envelope by destination shard. Messages for groups that are not on this node are dropped, because the
-    /// sender may not know yet that a replica has moved.
-    #[must_use]
-    pub fn split_by_shard(self, shard_of: impl Fn(GroupId) -> Option<ShardId>) -> Vec<(ShardId, Self)> {
-        match self {
-            Self::Replica(group, ..) => shard_of(group).map(|shard| (shard, self)).into_iter().collect(),
-            Self::Groups(messages) => split(messages, shard_of, Self::Groups),
-            Self::Batch(messages) => split(messages, shard_of, Self::from_messages),
-            Self::Heartbeats(heartbeats) => {
-                let parts = heartbeats.into_iter().flat_map(|heartbeat| heartbeat.split_by_shard(&shard_of));
-                parts.map(|(shard, part)| (shard, Self::Heartbeats(vec![part]))).collect()
-            }
-        }
-    }
-
-    /// Splits the envelope into the urgent messages, which may overtake queued entries, and the others. The urgent ones
-    /// are Raft's responses, its requests for votes, and the heartbeats of shards.
-    #[must_use]
-    pub fn split_urgent(self) -> (Option<Self>, Option<Self>) {
-        let is_urgent = |message: &PeerMessage| matches!(message, PeerMessage::Raft(it) if it.kind.is_urgent());
-        match self {
-            Self::Replica(_, ref message, _) if is_urgent(message) => (Some(self), None),
-            Self::Heartbeats(_) => (Some(self), None),
-            Self::Batch(ref messages) if messages.iter().all(|(_, message)| is_urgent(message)) => (Some(self), None),
-            Self::Batch(messages) if messages.iter().any(|(_, message)| is_urgent(message)) => {
-                let (urgent, others): (Vec<_>, Vec<_>) = messages.into_iter().partition(|(_, it)| is_urgent(it));
-                (Some(Self::from_messages(urgent)), (!others.is_empty()).then(|| Self::from_messages(others)))
-            }
-            Self::Replica(..) | Self::Groups(_) | Self::Batch(_) => (None, Some(self)),
-        }
-    }
-
-    /// Returns true for a response with the state or the records of a snapshot or a read repair.
-    #[must_use]
-    pub const fn has_snapshot_data(&self) -> bool {
-        use crate::format::peer::SnapshotMessage::{Ranges, Records, Rows};
-        matches!(self, Self::Replica(_, PeerMessage::Snapshot(Rows { .. } | Records(..) | Ranges { .. }), _))
-    }
-
-    /// Returns the total size of the frames in bytes.
-    #[must_use]
-    pub fn frames_bytes(&self) -> usize {
-        match self {
-            Self::Replica(_, _, frames) => frames.iter().map(Bytes::len).sum(),
-            Self::Groups(_) | Self::Batch(_) | Self::Heartbeats(_) => 0,
-        }
-    }
-}
-
-/// Sorts messages by the shard of their group, and wraps those of each shard. Drops those without a shard.
-fn split<T>(
-    messages: Vec<(GroupId, T)>,
-    shard_of: impl Fn(GroupId) -> Option<ShardId>,
-    wrap: fn(Vec<(GroupId, T)>) -> GroupEnvelope,
-) -> Vec<(ShardId, GroupEnvelope)> {
-    let mut by_shard = BTreeMap::<ShardId, Vec<_>>::new();
-    for (group, message) in messages {
-        if let Some(shard) = shard_of(group) {
-            by_shard.entry(shard).or_default().push((group, message));
-        }
-    }
-    by_shard.into_iter().map(|(shard, messages)| (shard, wrap(messages))).collect()
-}
-
 /// The ID of a log or table read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LogReadId(pub u64);
@@ -454,28 +363,4 @@ pub enum ReadFailure {
     Truncated(String),
     /// The system is out of file descriptors or memory. A retry may succeed.
     Transient(String),
-}
-
-#[cfg(test)]
-mod tests {
-    use replication::Message;
-    use replication::MessageKind::{self, AppendEntries, AppendEntriesResponse, Heartbeat, PreVote};
-
-    use super::*;
-
-    fn envelope(kinds: &[MessageKind]) -> GroupEnvelope {
-        let message = |kind: &MessageKind| (GroupId(1), PeerMessage::Raft(Message::new(*kind, 1)));
-        GroupEnvelope::from_messages(kinds.iter().map(message).collect())
-    }
-
-    #[test]
-    fn responses_and_votes_are_urgent_and_a_leaders_messages_stay_in_order() {
-        let urgent = envelope(&[AppendEntriesResponse, PreVote]);
-        let others = envelope(&[Heartbeat, AppendEntries]);
-        assert_eq!(urgent.clone().split_urgent(), (Some(urgent.clone()), None));
-        assert_eq!(others.clone().split_urgent(), (None, Some(others.clone())));
-        let mixed = envelope(&[Heartbeat, AppendEntriesResponse, AppendEntries, PreVote]);
-        assert_eq!(mixed.split_urgent(), (Some(urgent), Some(others)));
-        assert_eq!(envelope(&[PreVote]).split_urgent(), (Some(envelope(&[PreVote])), None));
-    }
 }

@@ -12,7 +12,7 @@ use model::{AccessToken, BasinId, BasinName, FencingToken, GroupId, Holder, Name
 use registry::{PartitionAction, RegistryRequest};
 use replication::control::{ClusterRequest, ReplicaCommand};
 
-use crate::event::append::{Append, Origin, Produce, SessionId};
+use crate::event::append::{Append, Cancellation, Origin, Produce, SessionId};
 use crate::event::backup::BackupMessage;
 use crate::event::compaction::CompactionRequest;
 use crate::event::consumer::{ConsumerAction, ConsumerRequest};
@@ -98,6 +98,9 @@ pub enum Op {
     /// Cancels the follow, watch or poll for turns that the same worker sent with this token. Has no reply. The
     /// cancelled request gets no reply either, unless one is already in flight.
     CancelFollow(u64),
+    /// Refuses an append if it is still waiting to be staged. Has no reply, and the append gets one in any case. The
+    /// operation is never forwarded.
+    CancelAppend(Cancellation),
     /// Creates a stream. Replies with `Reply::Stream`.
     CreateStream {
         /// The stream.
@@ -437,6 +440,7 @@ macro_rules! target_of {
             | Op::Consumer(_)
             | Op::Watch(_)
             | Op::CancelFollow(_)
+            | Op::CancelAppend(_)
             | Op::ListStreams { .. }
             | Op::ListGroupStreams { .. }
             | Op::MeterStorage(UsageScope::Basin(_) | UsageScope::BasinsAfter(_))
@@ -587,6 +591,7 @@ impl Op {
             | Self::Compaction(_)
             | Self::Watch(_)
             | Self::CancelFollow(_)
+            | Self::CancelAppend(_)
             | Self::ListStreams { .. }
             | Self::MeterStorage(_)
             | Self::AwaitApplied { .. }
@@ -648,6 +653,7 @@ impl Op {
             | Self::Follow(_)
             | Self::Watch(_)
             | Self::CancelFollow(_)
+            | Self::CancelAppend(_)
             | Self::OpenSession { .. }
             | Self::EndSession(_)
             | Self::CheckTail { .. }

@@ -38,6 +38,10 @@ impl Topology for View {
     fn map(&self) -> ClusterMap {
         ClusterMap::default()
     }
+
+    fn feature_level(&self) -> FeatureLevel {
+        FeatureLevel::PREVIOUS
+    }
 }
 
 /// An output, without the details that no test needs.

@@ -1,6 +1,8 @@
 //! The peer encoding of an append.
 //!
-//! It ends with a byte of flags, which announce the origin and the writer.
+//! It ends with a byte of flags, which announce the origin, the writer and the caller.
+
+use std::num::NonZeroU32;
 
 use bytes::Bytes;
 use model::Batch;
@@ -11,21 +13,25 @@ use model::writer::{AppendWriter, WRITER_TAG_BYTES, WriterTag};
 use super::encryption::{get_prefix, put_prefix};
 use super::read::{get_flags, put_flags};
 use super::{Decoder, Encoder, Wire};
-use crate::event::Append;
+use crate::event::{Append, Caller};
 use crate::format::codec::Malformed;
 
 impl Wire for Append {
     fn put(&self, out: &mut Encoder) {
-        let Self { target, batch, match_seq_num, fencing_token, create, session, origin, writer } = self;
+        let Self { target, batch, match_seq_num, fencing_token, create, session, origin, writer, caller } = self;
         target.put(out);
         batch.put(out);
         match_seq_num.put(out);
         fencing_token.put(out);
         create.put(out);
         session.put(out);
-        put_flags([origin.is_some(), writer.is_some()], out);
+        let has_caller = *caller != Caller::default();
+        put_flags([origin.is_some(), writer.is_some(), has_caller], out);
         origin.iter().for_each(|origin| origin.put(out));
         writer.iter().for_each(|writer| writer.put(out));
+        if has_caller {
+            out.head.u32(caller.connection).u32(caller.timeout_us.map_or(0, NonZeroU32::get));
+        }
     }
 
     fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
@@ -35,10 +41,14 @@ impl Wire for Append {
         let fencing_token = Wire::get(from)?;
         let create = Wire::get(from)?;
         let session = Wire::get(from)?;
-        let [has_origin, has_writer] = get_flags(from)?;
+        let [has_origin, has_writer, has_caller] = get_flags(from)?;
         let origin = if has_origin { Some(Wire::get(from)?) } else { None };
         let writer = if has_writer { Some(Wire::get(from)?) } else { None };
-        Ok(Self { target, batch, match_seq_num, fencing_token, create, session, origin, writer })
+        let mut caller = Caller::default();
+        if has_caller {
+            caller = Caller { connection: from.head.u32()?, timeout_us: NonZeroU32::new(from.head.u32()?) };
+        }
+        Ok(Self { target, batch, match_seq_num, fencing_token, create, session, origin, writer, caller })
     }
 }
 

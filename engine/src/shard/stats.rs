@@ -98,6 +98,10 @@ pub struct ShardStats {
     pub log_full: u64,
     /// Requests rejected because a resource was exhausted.
     pub rejected_full_total: u64,
+    /// The appends that have waited for the shard's window.
+    pub queued_appends_total: u64,
+    /// The appends that were refused because their callers had cancelled them, or because of their deadlines.
+    pub shed_appends_total: u64,
     /// Trims whose grace period for active readers ended early because space was low.
     pub trim_grace_aborts_total: u64,
     /// Groups whose election timeout is raised because their messages were late.

@@ -59,6 +59,7 @@ impl StepKind {
                 | Op::Follow(_)
                 | Op::Watch(_)
                 | Op::CancelFollow(_)
+                | Op::CancelAppend(_)
                 | Op::CheckTail { .. }
                 | Op::Locate { .. }
                 | Op::AppliedIndex { .. }

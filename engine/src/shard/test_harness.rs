@@ -366,8 +366,9 @@ impl Rig {
     }
 
     pub(crate) fn step(&mut self, event: Event) {
-        // Real drivers also end a burst after peer messages, though they may batch several.
-        let is_burst = matches!(event, Event::Peer { .. } | Event::Heartbeat { .. });
+        // Real drivers also end a burst after these events, though they may batch several.
+        let is_burst =
+            matches!(event, Event::Peer { .. } | Event::Heartbeat { .. } | Event::ExtentDurable { .. } | Event::Timer);
         let mut effects = Effects::default();
         let scanned_before = self.shard.cx.stats.read_frames_scanned_total;
         self.shard.step(self.now, event, &mut effects);

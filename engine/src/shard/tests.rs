@@ -8,6 +8,7 @@ mod chunk_repair;
 mod claim_notes;
 mod claims;
 mod compaction;
+mod congestion;
 mod consumers;
 mod corruption;
 mod damaged_files;

@@ -26,6 +26,7 @@ use model::kafka::{BatchHeader, ErrorCode, TopicId};
 use model::{Operation, Slot, StreamName};
 use node::rate_limit::append_throttle::AppendThrottle;
 use node::shard_client::{PendingCall, SubmitError};
+use node::time_slice::pace_appends;
 use node::usage::worker::MeteredStream;
 use records::InvalidBatch;
 use registry::Topic;
@@ -38,7 +39,6 @@ use self::verification::Verification;
 use super::context::RequestContext;
 use super::outcome::ProduceOutcome;
 use super::permissions::{check_stream, may_describe};
-use super::time_slice::pace;
 use super::topics::{PartitionRoute, TopicKey, resolve_partition, resolve_topic};
 
 /// The most batches that are sorted at a time, which bounds the time of one sort.
@@ -65,7 +65,7 @@ pub(crate) async fn produce(
         let _ = Box::pin(timeout_at(progress.deadline, progress.verification.run(&progress.cx, id, &request))).await;
     }
     for data in request.topic_data {
-        pace().await;
+        pace_appends().await;
         progress.queue_topic(data).await;
     }
     progress.submit_queued().await;
@@ -108,7 +108,7 @@ impl Progress {
         self.response.add_topic(&data);
         let topic_hash = hash_of((data.name.as_bytes(), data.topic_id.as_u128()));
         for partition in data.partition_data {
-            pace().await;
+            pace_appends().await;
             let header = partition.records.as_deref().and_then(|batch| BatchHeader::parse(batch).ok());
             let received = header.and_then(|header| self.unacknowledged.receive(topic_hash, partition.index, &header));
             let place = self.response.add_partition(partition.index);
@@ -136,7 +136,7 @@ impl Progress {
             self.cx.services().router.group(Slot::of(&self.cx.basin.name, &stream))
         });
         for (batch, partition) in queued {
-            pace().await;
+            pace_appends().await;
             let submitted = timeout_at(self.deadline, self.submit_partition(&batch, partition)).await;
             match submitted.unwrap_or_else(|_| Err(InvalidBatch::new(ErrorCode::RequestTimedOut, NOT_SUBMITTED))) {
                 Ok(submitted) => self.in_flight.push((batch, submitted)),
@@ -167,7 +167,9 @@ impl Progress {
         }
         let stream = MeteredStream::new(target.basin_id, &target.stream);
         let follows_unacknowledged = received.as_ref().is_some_and(|received| received.follows_unacknowledged);
-        let produce = Produce { target, topic_id: topic.id, batch, leader_epoch, guard, follows_unacknowledged };
+        let connection = self.cx.connection.client.caller.number;
+        let produce =
+            Produce { target, topic_id: topic.id, batch, leader_epoch, guard, follows_unacknowledged, connection };
         let reply = submit_when_ready(&self.cx, produce).await?;
         Ok(Submitted { reply, stream, metered_bytes, append_time_ms })
     }
@@ -204,7 +206,7 @@ impl Progress {
     /// Waits for the shards' replies. It does so for `acks=0` too, so that such requests cannot pile up.
     async fn finish(mut self) -> ProduceOutcome {
         for (batch, submitted) in mem::take(&mut self.in_flight) {
-            pace().await;
+            pace_appends().await;
             self.finish_batch(batch, submitted).await;
         }
         match (self.acks, self.response.has_failure()) {

@@ -10,9 +10,9 @@ use std::task::{Context, Poll, ready};
 
 use bytes::{Buf as _, Bytes};
 use kafka_protocol::messages::ApiKey;
-use node::connection::send_fairness::SendQuota;
 use node::connection::timeouts::{ConnectionGuard, OpenRequest};
 use node::memory::Charge;
+use node::time_slice::SendPacer;
 use telemetry::metrics::kafka::KafkaMetrics;
 use telemetry::task;
 use tokio::io::AsyncWrite;
@@ -41,7 +41,7 @@ pub(crate) struct ResponseQueue<'a> {
     started: VecDeque<(Ticket, Progress)>,
     /// Responses that can be written.
     sending: VecDeque<Sending>,
-    send_quota: SendQuota,
+    send_pacer: SendPacer,
     /// Bytes written since progress was last recorded.
     written_bytes: usize,
     /// True if the stream may have buffered some written bytes, as TLS does.
@@ -68,7 +68,7 @@ impl<'a> ResponseQueue<'a> {
             metrics,
             started,
             sending,
-            send_quota: SendQuota::default(),
+            send_pacer: SendPacer::default(),
             written_bytes: 0,
             needs_flush: false,
         }
@@ -162,7 +162,7 @@ impl<'a> ResponseQueue<'a> {
         while !self.sending.is_empty() {
             let chunks = || self.sending.iter().flat_map(|response| &response.chunks).take(WRITE_CHUNKS_MAX);
             let total_bytes = chunks().map(Bytes::len).sum();
-            let mut allowed_bytes = ready!(self.send_quota.poll(&self.guard.monitor.send_scheduler, total_bytes, cx));
+            let mut allowed_bytes = ready!(self.send_pacer.poll(total_bytes, cx));
             let slices = chunks().map_while(|chunk| {
                 let len = chunk.len().min(allowed_bytes);
                 allowed_bytes -= len;
@@ -183,7 +183,7 @@ impl<'a> ResponseQueue<'a> {
 
     /// Removes `bytes` that have been written from the front of the queue.
     fn consume(&mut self, mut bytes: usize) {
-        self.send_quota.consume(bytes);
+        self.send_pacer.consume(bytes);
         self.guard.connection.blocked_since.set(None);
         self.needs_flush = true;
         self.written_bytes += bytes;

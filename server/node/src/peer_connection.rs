@@ -31,19 +31,25 @@ use tokio::time::Instant;
 
 use crate::service::Services;
 use crate::shard_client::PendingReply;
+use crate::worker::Worker;
 
 /// Serves a connection from the member `from` until it ends, or that member is removed from the cluster.
 ///
 /// The future is boxed, so that it is compiled in this crate and not in the unoptimised caller
 /// (docs/contributors/design/runtime.md#build-profiles).
-pub fn serve<'a>(
-    services: &'a Services,
-    peers: &'a Peers,
+pub fn serve(
+    worker: Rc<Worker>,
+    peers: Peers,
     from: NodeId,
     kind: ConnectionKind,
     stream: Channel,
-) -> LocalBoxFuture<'a, io::Result<()>> {
-    Box::pin(PeerConnection::new(services, peers, from).serve(kind, stream))
+) -> LocalBoxFuture<'static, io::Result<()>> {
+    let pool = worker.services.shard_client.peer_connections().cloned().expect("a member has peer connections");
+    let served = Box::pin(async move { PeerConnection::new(&worker.services, &peers, from).serve(kind, stream).await });
+    match kind {
+        ConnectionKind::Replication => Box::pin(async move { pool.sockets.run(served).await }),
+        ConnectionKind::Forwarding => served,
+    }
 }
 
 /// The receiving end of a connection from a member.

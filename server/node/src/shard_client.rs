@@ -10,6 +10,7 @@
 //! sessions bound the size of the slab.
 
 mod abandoned;
+pub mod caller;
 mod changes;
 pub(crate) mod class;
 mod group_reads;
@@ -17,6 +18,7 @@ pub mod leader_wait;
 mod local_copies;
 pub mod locate;
 mod permits;
+pub mod pump;
 pub mod router;
 mod subscriptions;
 pub mod zone_reads;
@@ -39,6 +41,7 @@ use slotmap::{DefaultKey, Key as _, KeyData, SlotMap};
 use telemetry::task;
 
 use self::abandoned::RequestCost;
+use self::caller::{AppendCaller, WaitingAppend};
 use self::class::{LocationCache, StreamLocation};
 use self::leader_wait::LeaderWait;
 use self::locate::ResolvedStreams;
@@ -83,6 +86,8 @@ pub struct PendingReply {
     change: Option<Box<Change>>,
     /// The memory that stays charged until the reply, if this is dropped before.
     cost: Option<RequestCost>,
+    /// Present for an append that its client can cancel.
+    append: Option<WaitingAppend>,
 }
 
 /// A [`Call`] in flight, whose output is a `T`. Dropping it has the same effect as dropping a [`PendingReply`].
@@ -108,6 +113,8 @@ pub struct AuthorizedClient<'a> {
     access: &'a Access,
     /// See [`AuthorizedClient::routed`].
     is_routed: bool,
+    /// See [`AuthorizedClient::called_by`].
+    caller: Option<AppendCaller<'a>>,
 }
 
 /// The reason that a request was not sent. The request had no effect.
@@ -183,10 +190,13 @@ impl AuthorizedClient<'_> {
 
     fn submit_to(self, shard: ShardId, mut op: Op) -> Result<PendingReply, SubmitError> {
         let cost = self.prepare(&mut op)?;
+        let append = self.caller.and_then(|caller| caller.describe(self.client, shard, &mut op));
         let node = self.client.0.peer_connections.as_ref().and_then(|pool| pool.forwarder.route(&op));
         let sent = match node {
             Some(node) => self.client.forward(node, op),
-            None => self.client.send_local(self.is_routed.then_some(HOME_NODE), shard, op),
+            None => {
+                self.client.send_local(self.is_routed.then_some(HOME_NODE), shard, op).map(|it| it.with_append(append))
+            }
         };
         sent.map(|pending| pending.with_cost(cost)).map_err(SubmitError::queue_full)
     }
@@ -292,7 +302,7 @@ impl AuthorizedClient<'_> {
 }
 
 impl ShardClient {
-    /// Creates a client over `port` and the connections to other nodes. The caller must run [`ShardClient::pump`].
+    /// Creates a client over `port` and the connections to other nodes. The caller must run its [`pump::Pump`].
     #[must_use]
     pub fn new(
         port: WorkerPort,
@@ -330,7 +340,7 @@ impl ShardClient {
     /// Returns a client that acts with the permissions of `access`.
     #[must_use]
     pub const fn authorized<'a>(&'a self, access: &'a Access) -> AuthorizedClient<'a> {
-        AuthorizedClient { client: self, access, is_routed: false }
+        AuthorizedClient { client: self, access, is_routed: false, caller: None }
     }
 
     /// Returns true if this node is part of a cluster.
@@ -343,6 +353,10 @@ impl ShardClient {
     #[must_use]
     pub fn peers(&self) -> Option<&Peers> {
         self.0.peer_connections.as_deref().map(PeerConnectionPool::peers)
+    }
+
+    pub(crate) fn peer_connections(&self) -> Option<&Rc<PeerConnectionPool>> {
+        self.0.peer_connections.as_ref()
     }
 
     /// Returns the storage-class groups and their shards.
@@ -380,8 +394,7 @@ impl ShardClient {
             self.0.slots.borrow_mut().release(token);
             return Err(op);
         }
-        let destination = RequestDestination::Node;
-        Ok(PendingReply { client: self.clone(), token, destination, is_complete: false, change: None, cost: None })
+        Ok(PendingReply::new(self, token, RequestDestination::Node))
     }
 
     fn on_forward_event(self, event: ForwardEvent) {
@@ -432,14 +445,7 @@ impl ShardClient {
             Ok(()) => {
                 self.0.local_requests_count.update(|count| count + 1);
                 self.wake_pump();
-                Ok(PendingReply {
-                    client: self.clone(),
-                    token,
-                    destination,
-                    is_complete: false,
-                    change: None,
-                    cost: None,
-                })
+                Ok(PendingReply::new(self, token, destination))
             }
             Err(op) => {
                 self.0.slots.borrow_mut().release(token);
@@ -514,65 +520,6 @@ impl ShardClient {
         self.0.port.borrow().now_us()
     }
 
-    /// Flushes requests and dispatches replies. Never returns.
-    pub async fn pump(&self) {
-        let mut ready = Vec::new();
-        let mut asleep = false;
-        let mut retry = Box::pin(tokio::time::sleep(Duration::ZERO));
-        std::future::poll_fn(move |cx| {
-            match &mut *self.0.pump.borrow_mut() {
-                Some(waker) => waker.clone_from(cx.waker()),
-                none => *none = Some(cx.waker().clone()),
-            }
-            if asleep {
-                self.0.port.borrow().on_task_wake();
-                asleep = false;
-            }
-            if self.flush_and_dispatch(&mut ready) > 1 {
-                // Let the tasks that received replies run and send more requests, and poll again before sleeping. After
-                // a single reply this is unnecessary, because that task wakes the pump itself.
-                cx.waker().wake_by_ref();
-                return Poll::Pending;
-            }
-            if !self.0.queue_waiters.borrow().is_empty() {
-                // A queue can be full of requests that get no reply, so a timer must wake the waiters too.
-                if retry.is_elapsed() {
-                    retry.as_mut().reset(tokio::time::Instant::now() + QUEUE_RETRY_INTERVAL);
-                }
-                if retry.as_mut().poll(cx).is_ready() {
-                    self.0.queue_waiters.take().into_iter().for_each(Waker::wake);
-                }
-            }
-            asleep = self.0.port.borrow_mut().prepare_task_sleep(cx.waker());
-            if !asleep {
-                cx.waker().wake_by_ref();
-            }
-            Poll::Pending
-        })
-        .await
-    }
-
-    /// Flushes queued requests and dispatches the available replies. Returns the number of replies.
-    fn flush_and_dispatch(&self, ready: &mut Vec<Waker>) -> usize {
-        let count = {
-            let mut port = self.0.port.borrow_mut();
-            let mut slots = self.0.slots.borrow_mut();
-            port.flush();
-            if let Some(peer_connections) = &self.0.peer_connections {
-                while let Some((to, envelope)) = port.take_peer_message() {
-                    peer_connections.send(to, envelope);
-                }
-            }
-            port.drain(|token, reply| ready.extend(slots.complete(token, reply)))
-        };
-        if count > 0 {
-            // The waiters run first. Otherwise the sessions that have freed slots would take them again at once.
-            self.0.queue_waiters.take().into_iter().for_each(Waker::wake);
-        }
-        ready.drain(..).for_each(Waker::wake);
-        count
-    }
-
     fn send_one_way(&self, shard: ShardId, op: Op) {
         let sent = self.0.port.borrow_mut().send(shard, 0, 0, op);
         assert!(sent.is_ok(), "one-way ops are never rejected");
@@ -587,6 +534,15 @@ impl ShardClient {
 }
 
 impl PendingReply {
+    fn new(client: &ShardClient, token: u64, destination: RequestDestination) -> Self {
+        Self { client: client.clone(), token, destination, is_complete: false, change: None, cost: None, append: None }
+    }
+
+    fn with_append(mut self, append: Option<WaitingAppend>) -> Self {
+        self.append = append;
+        self
+    }
+
     const fn with_cost(mut self, cost: Option<RequestCost>) -> Self {
         self.cost = cost;
         self
@@ -616,6 +572,9 @@ impl Drop for PendingReply {
     fn drop(&mut self) {
         if self.is_complete {
             return;
+        }
+        if let Some(append) = self.append.take() {
+            append.cancel(&self.client, self.token);
         }
         if let Some(cost) = self.cost {
             let state = &self.client.0;

@@ -3,21 +3,23 @@
 //! Each node states its highest feature level in its status, and in the handshake of a peer connection. The handshake
 //! also has the caller's current level, which the other node stores before it accepts any message.
 
+use std::sync::Arc;
+
 use engine::driver::ClusterDirectory;
 use engine::peer_codec::{EncodedFrame, PeerFrame};
 use model::{FeatureLevel, NodeId};
 
 /// Announces a level that this node has reached after the handshake, ahead of any message that may have its formats.
-pub struct LevelAnnouncer<'a> {
-    directory: &'a ClusterDirectory,
+pub struct LevelAnnouncer {
+    directory: Arc<ClusterDirectory>,
     announced: FeatureLevel,
 }
 
-impl<'a> LevelAnnouncer<'a> {
+impl LevelAnnouncer {
     /// Returns the announcer of a connection whose handshake will state at least the current level.
-    pub(crate) fn before_handshake(directory: &'a ClusterDirectory) -> Self {
+    pub(crate) fn before_handshake(directory: Arc<ClusterDirectory>) -> Self {
         // The previous release cannot decode an announcement, and opens every directory up to its own level.
-        Self { directory, announced: directory.feature_level().max(FeatureLevel::PREVIOUS) }
+        Self { announced: directory.feature_level().max(FeatureLevel::PREVIOUS), directory }
     }
 
     /// Returns the frame that must precede the next message, if the level has risen.
@@ -43,8 +45,6 @@ pub fn rejection_reason(node: NodeId, supported: FeatureLevel, required: Feature
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use engine::peer_codec::DeltaCodec;
 
     use super::*;
@@ -61,10 +61,10 @@ mod tests {
 
     #[tokio::test]
     async fn only_a_new_level_is_announced_and_it_precedes_the_next_message() {
-        let directory = ClusterDirectory::default();
+        let directory = Arc::new(ClusterDirectory::default());
         let outbox = Outbox::new(PeerCompression::Never, Arc::default(), Arc::default());
         let (near, far) = tokio::io::duplex(4096);
-        let levels = LevelAnnouncer::before_handshake(&directory);
+        let levels = LevelAnnouncer::before_handshake(Arc::clone(&directory));
         let exchange = async {
             let mut inbox = Inbox::new(far);
             let mut received = Vec::new();

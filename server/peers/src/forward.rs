@@ -10,7 +10,7 @@ use engine::event::{Now, Op, Reply, SessionId};
 use engine::forwarding::{self, Disconnect, Output, RequestKind, TICK_US, Topology};
 use engine::peer_codec::PeerFrame;
 use model::claim::Redirect;
-use model::{Failure, GroupId, NodeId, Unavailable};
+use model::{Failure, FeatureLevel, GroupId, NodeId, Unavailable};
 use replication::control::ClusterMap;
 use tokio::sync::Notify;
 
@@ -59,6 +59,10 @@ impl Topology for ClusterView {
 
     fn map(&self) -> ClusterMap {
         self.directory.map()
+    }
+
+    fn feature_level(&self) -> FeatureLevel {
+        self.directory.feature_level()
     }
 }
 

@@ -33,6 +33,7 @@ pub mod outbox;
 mod pool;
 mod protocol_version;
 pub mod restored_part;
+pub mod sockets;
 pub mod steering;
 mod tls_provider;
 pub mod traffic;

@@ -227,7 +227,7 @@ impl Outbox {
         &self,
         connection: impl AsyncWrite + Unpin,
         delta: Option<DeltaCodec>,
-        mut levels: Option<LevelAnnouncer<'_>>,
+        mut levels: Option<LevelAnnouncer>,
     ) -> std::io::Result<()> {
         let mut out = BufWriter::with_capacity(BUFFER_BYTES, connection);
         let mut writer = FrameWriter::new(self.compression, delta);

@@ -7,6 +7,7 @@ use std::cell::Cell;
 use std::io;
 use std::pin::Pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use engine::event::GroupEnvelope;
@@ -25,6 +26,7 @@ use super::identity::random;
 use super::inbox::Inbox;
 use super::keepalive::Keepalive;
 use super::outbox::{Lane, Outbox, Outboxes};
+use super::sockets::ReplicationSockets;
 
 /// The outgoing connections of one worker.
 pub struct PeerConnectionPool {
@@ -32,6 +34,8 @@ pub struct PeerConnectionPool {
     outboxes: Rc<Outboxes>,
     /// The requests that are forwarded to other nodes.
     pub forwarder: Forwarder,
+    /// The open replication connections of the worker, in both directions.
+    pub sockets: ReplicationSockets,
 }
 
 /// One outgoing connection, from its first message until it is no longer needed.
@@ -55,7 +59,7 @@ impl PeerConnectionPool {
         let first_number = u64::from_le_bytes(random()?);
         let forwarder =
             Forwarder::new(peers.leaders.clone(), peers.directory.clone(), Rc::clone(&outboxes), first_number);
-        Ok(Self { peers, outboxes, forwarder })
+        Ok(Self { peers, outboxes, forwarder, sockets: ReplicationSockets::default() })
     }
 
     /// Returns the number of shards per storage class of each other node, once a connection to it has reported that.
@@ -99,13 +103,13 @@ impl PeerConnectionPool {
         loop {
             let (to, lane, outbox) = self.outboxes.next_unopened().await;
             let connection = Connection { pool: Rc::clone(self), to, lane, outbox, used_at: Cell::new(Instant::now()) };
-            task::spawn("outgoing peer connection", connection.run());
+            task::spawn("outgoing peer connection", Rc::new(connection).run());
         }
     }
 }
 
 impl Connection {
-    async fn run(self) {
+    async fn run(self: Rc<Self>) {
         let peers = &self.pool.peers;
         let node = self.to;
         let mut backoff = BACKOFF_MIN;
@@ -149,10 +153,10 @@ impl Connection {
     }
 
     /// Opens the connection and serves it. Returns the reason why it ended, or could not be opened.
-    async fn open_and_serve(&self) -> io::Error {
+    async fn open_and_serve(self: &Rc<Self>) -> io::Error {
         let is_replication = matches!(self.lane, Lane::Replication | Lane::Snapshots);
         let kind = if is_replication { ConnectionKind::Replication } else { ConnectionKind::Forwarding };
-        let levels = LevelAnnouncer::before_handshake(&self.pool.peers.directory);
+        let levels = LevelAnnouncer::before_handshake(Arc::clone(&self.pool.peers.directory));
         let (stream, class_shards) = match self.pool.peers.open(self.to, kind).await {
             Ok(opened) => opened,
             Err(error) => return error,
@@ -161,12 +165,21 @@ impl Connection {
         self.pool.peers.connectivity.opened(self.to, &name, self.outbox.is_failed());
         self.outbox.class_shards.set(Some(class_shards));
         self.outbox.set_open();
-        let ended = self.serve(stream, is_replication.then(DeltaCodec::default), levels).await;
+        let served = Rc::clone(self).serve(stream, is_replication.then(DeltaCodec::default), levels);
+        let ended = match self.lane {
+            Lane::Replication => self.pool.sockets.run(Box::pin(served)).await,
+            Lane::Snapshots | Lane::Reads | Lane::Requests => served.await,
+        };
         ended.err().unwrap_or_else(|| io::Error::other("the peer closed the connection"))
     }
 
     /// Writes queued messages and receives responses, until the connection ends or is no longer needed.
-    async fn serve(&self, stream: Channel, delta: Option<DeltaCodec>, levels: LevelAnnouncer<'_>) -> io::Result<()> {
+    async fn serve(
+        self: Rc<Self>,
+        stream: Channel,
+        delta: Option<DeltaCodec>,
+        levels: LevelAnnouncer,
+    ) -> io::Result<()> {
         let (read, write) = tokio::io::split(stream);
         let keepalive = Keepalive::default();
         tokio::select! {

@@ -24,6 +24,7 @@ use node::connection::timeouts::ClientConnection;
 use node::offload::{JobQueue, offload, offload_if};
 use node::service::encryption;
 use node::shard_client::AuthorizedClient;
+use node::shard_client::caller::AppendCaller;
 use node::shard_client::locate::{ROUTED_HEADER, is_routed};
 use node::shard_client::router::check_not_deleting;
 use node::usage::worker::MeteredStream;
@@ -43,6 +44,8 @@ pub(crate) struct AppendRequestOptions<'a> {
     stream_id: u64,
     /// Set if the append, or the first one of the session, is idempotent.
     writer: Option<AppendWriter>,
+    /// `None` for a session.
+    caller: Option<AppendCaller<'a>>,
 }
 
 impl<'a> AppendRequestOptions<'a> {
@@ -53,7 +56,12 @@ impl<'a> AppendRequestOptions<'a> {
     pub(crate) fn from_headers(headers: &'a HeaderMap, access: &'a Access) -> Result<Self, ApiError> {
         encryption::check_header(headers)?;
         let config = stream_config_header(headers)?;
-        Ok(Self { headers, access, config, stream_id: 0, writer: None })
+        Ok(Self { headers, access, config, stream_id: 0, writer: None, caller: None })
+    }
+
+    /// Adds the connection and the deadline of an append outside a session.
+    pub(crate) fn called_by(self, connection: &'a ClientConnection, deadline_us: Option<u64>) -> Self {
+        Self { caller: Some(AppendCaller { connection: &connection.caller, deadline_us }), ..self }
     }
 
     /// Adds the fields of an idempotent append.
@@ -85,7 +93,7 @@ impl<'a> AppendRequestOptions<'a> {
     }
 
     fn shard_client<'b>(&'b self, worker: &'b Worker) -> AuthorizedClient<'b> {
-        worker.services.shard_client.authorized(self.access).routed(is_routed(self.headers))
+        worker.services.shard_client.authorized(self.access).routed(is_routed(self.headers)).called_by(self.caller)
     }
 
     /// Copies the headers that [`AppendRequestOptions::from_headers`] reads, to be retained until the stream is known.
@@ -116,10 +124,8 @@ pub(crate) async fn append_batch(
     batch: Batch,
     conditions: AppendConditions,
 ) -> Result<Appended, ApiError> {
-    options.access.permit_batch(&batch, AccessTarget::stream(&basin.name, stream))?;
-    check_not_deleting(basin)?;
+    admit_batch(worker, options.access, basin, stream, &batch)?;
     let metered_bytes = batch.metered_bytes().into();
-    worker.rate_limiter.admit(&worker.rate_limiter.keys(options.access, &basin.name, stream), metered_bytes)?;
     let target = worker.services.router.target(basin, stream.clone());
     let appended = if options.stream_id == 0 {
         let create = options.stream_to_create(worker, basin, stream).await?;
@@ -127,16 +133,38 @@ pub(crate) async fn append_batch(
     } else {
         append_by_id(worker, options, target, batch, conditions).await?
     };
-    worker.metrics.record_append(&appended, worker.services.shard_client.now_us());
-    worker.services.meters.record_append(
-        basin.id,
-        &basin.name,
-        &connection.metered_minutes,
-        MeteredStream::new(basin.id, stream),
-        &appended,
-        metered_bytes,
-    );
+    record_append(worker, connection, basin, stream, &appended, metered_bytes);
     Ok(appended)
+}
+
+/// Checks the permissions for the records of a batch, and applies the rate limits.
+fn admit_batch(
+    worker: &Worker,
+    access: &Access,
+    basin: &BasinInfo,
+    stream: &StreamName,
+    batch: &Batch,
+) -> Result<(), ApiError> {
+    access.permit_batch(batch, AccessTarget::stream(&basin.name, stream))?;
+    check_not_deleting(basin)?;
+    Ok(worker
+        .rate_limiter
+        .admit(&worker.rate_limiter.keys(access, &basin.name, stream), batch.metered_bytes().into())?)
+}
+
+/// Counts a stored batch in the metrics and the usage meters.
+fn record_append(
+    worker: &Worker,
+    connection: &ClientConnection,
+    basin: &BasinInfo,
+    stream: &StreamName,
+    appended: &Appended,
+    metered_bytes: u64,
+) {
+    worker.metrics.record_append(appended, worker.services.shard_client.now_us());
+    let stream = MeteredStream::new(basin.id, stream);
+    let minutes = &connection.metered_minutes;
+    worker.services.meters.record_append(basin.id, &basin.name, minutes, stream, appended, metered_bytes);
 }
 
 /// Returns true if an append creates a missing stream. This requires the basin's setting and the `append` permission,
@@ -172,11 +200,20 @@ async fn append_by_id(
     } else {
         stream.prepare(batch, conditions, options.writer)?
     };
-    match client.request(append).await? {
+    expect_appended(client.request(append).await?, options.headers, || stream.target)
+}
+
+/// Returns the acknowledgement of an append to a stream that was named by its ID.
+fn expect_appended(
+    outcome: AppendOutcome,
+    headers: &HeaderMap,
+    target: impl FnOnce() -> Target,
+) -> Result<Appended, ApiError> {
+    match outcome {
         AppendOutcome::Appended(appended) => Ok(appended),
         AppendOutcome::CipherMismatch(id, cipher) => {
             // This reports a missing key.
-            encryption::record_cipher(options.headers, cipher, &stream.target, id)?;
+            encryption::record_cipher(headers, cipher, &target(), id)?;
             Err(Failure::from(Unavailable::Conflict).into())
         }
     }

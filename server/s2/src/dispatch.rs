@@ -23,7 +23,7 @@ use node::offload::{JobQueue, offload};
 use node::service::Caller;
 use node::shard_client::router::Router;
 use node::shutdown_phase::ShutdownPhase;
-use node::time_slice::pace;
+use node::time_slice::pace_appends;
 use node::usage::Meter;
 use node::worker::Worker;
 use telemetry::metrics::page::{self, Exporter};
@@ -120,7 +120,7 @@ pub(crate) async fn serve(
         return Ok(response.map(|payload| payload.with_request(open)));
     }
     // One poll of an HTTP/1.1 connection can serve many pipelined requests.
-    pace().await;
+    pace_appends().await;
     let admitted = open.admit().await;
     if grpc::is_call(&parts) && !dispatcher.is_monitoring_port {
         let (row, status, response) = match admitted {

@@ -8,7 +8,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use rustix::process::{Resource, Signal, getpid, getpriority_process, getrlimit, kill_process, setpriority_process};
+use rustix::process::{Resource, Signal, getpid, getrlimit, kill_process};
 
 use crate::metrics::catalog;
 use crate::metrics::page::MetricsPage;
@@ -24,15 +24,6 @@ pub fn record_start_time() {
 /// Returns the start time of the server, in Unix milliseconds.
 pub fn started_at_ms() -> Option<u64> {
     STARTED.get()?.duration_since(UNIX_EPOCH).ok()?.as_millis().try_into().ok()
-}
-
-/// Sets the nice value of the calling thread to that of the process plus `increment`, if that is permitted.
-///
-/// On Linux the nice value is per thread, and is inherited by the threads that it starts.
-pub fn set_thread_nice(increment: i32) {
-    if let Ok(process) = getpriority_process(Some(getpid())) {
-        let _ = setpriority_process(None, process + increment);
-    }
 }
 
 /// Sets the process name to `millrace`. After a self-restart, process listings would otherwise show `exe`.

@@ -52,7 +52,7 @@ pub(crate) async fn run_at_low_priority<T: Send + 'static>(work: impl FnOnce() -
 
 /// Gives the calling thread the priority of background work.
 pub fn lower_thread_priority() {
-    telemetry::process::set_thread_nice(NICE);
+    engine::driver::deprioritize_thread(NICE);
 }
 
 const NICE: i32 = 10;

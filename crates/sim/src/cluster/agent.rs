@@ -127,7 +127,7 @@ impl Cluster {
         update: impl FnOnce(&mut ClusterMap) -> Result<(), Undecodable>,
     ) -> Result<bool, ScenarioViolation> {
         let ClusterNode { process: Some(process), directory, .. } = &mut self.nodes[node] else { return Ok(false) };
-        let Routing { leaders, map } = &mut process.worker.routing;
+        let Routing { leaders, map, .. } = &mut process.worker.routing;
         let digest = map.digest();
         update(map)?;
         if map.digest() == digest {

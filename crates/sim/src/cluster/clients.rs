@@ -3,9 +3,10 @@
 //! They append, trim and check tails through any node, and check each reply against earlier acknowledgements.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU32;
 use std::sync::Arc;
 
-use engine::event::{Append, Op, Reply, StreamSpec, Target};
+use engine::event::{Append, Caller, Op, Reply, StreamSpec, Target};
 use model::config::BasinConfig;
 use model::{BasinId, BasinName, Failure, FencingToken, GroupId, Holder, Slot, StreamName, Unavailable};
 
@@ -133,7 +134,10 @@ impl Cluster {
     }
 
     pub(super) fn build_append(&self, attempt: Attempt, stream: usize, parts: &[RecordSpec<'_>]) -> Append {
+        // A few timeouts are so short that they pass during a leadership transfer, or in a congested shard.
+        let timeout_us = NonZeroU32::new(2_000).filter(|_| attempt.is_multiple_of(11));
         Append {
+            caller: Caller { connection: u32::from(attempt.is_multiple_of(2)), timeout_us },
             create: Some(StreamSpec { config: Arc::default(), cipher: None }),
             ..Append::new(self.target(stream), payload::batch(attempt, parts, None))
         }

@@ -204,7 +204,7 @@ impl Cluster {
     }
 }
 
-fn encode(frame: &PeerFrame) -> Bytes {
+pub(super) fn encode(frame: &PeerFrame) -> Bytes {
     let mut encoded = frame.encode();
     encoded.payload.iter().for_each(|part| encoded.head.extend_from_slice(part));
     encoded.head.into()

@@ -1,9 +1,11 @@
 //! The network between replicas, which drops, duplicates, delays and partitions messages.
 
 use bytes::Bytes;
-use engine::event::{Event, GroupMessage, PeerMessage, ShardHeartbeat};
-use model::{FeatureLevel, GroupId, NodeId, ShardId};
+use engine::event::{Event, GroupEnvelope, GroupMessage, PeerMessage, ReplicaMessage, ShardHeartbeat};
+use engine::peer_codec::PeerFrame;
+use model::{Feature, FeatureLevel, GroupId, NodeId, ShardId};
 
+use super::connections::encode;
 use super::node::shard_id;
 use super::shards::ShardEvent;
 use super::{Cluster, ClusterEvent, NodeEvent};
@@ -50,6 +52,27 @@ impl Cluster {
         !self.is_partitioned(from, to)
             && !self.nodes[from].directory.is_stale()
             && self.knows(from, self.nodes[to].id())
+    }
+
+    /// Passes an envelope through the peer codec, and sends each of its messages by itself.
+    pub(super) fn send_envelope(
+        &mut self,
+        from: usize,
+        to: NodeId,
+        envelope: GroupEnvelope,
+    ) -> Result<(), ScenarioViolation> {
+        let has_frames = envelope.frames_bytes() > 0;
+        let decoded = PeerFrame::decode(&encode(&PeerFrame::Envelope(envelope)));
+        let Ok(PeerFrame::Envelope(GroupEnvelope::Replicas(messages))) = decoded else {
+            return Err(violation!("failed to decode an envelope"));
+        };
+        if has_frames && messages.len() > 1 {
+            self.check_required(from, "sends a batch of entries", Feature::BatchedEntries.level())?;
+        }
+        for ReplicaMessage { group, message, mut frames } in messages {
+            self.send(from, to, group, &message, frames.pop().unwrap_or_default());
+        }
+        Ok(())
     }
 
     pub(super) fn send(&mut self, from: usize, to: NodeId, group: GroupId, message: &PeerMessage, frames: Bytes) {

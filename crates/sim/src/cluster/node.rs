@@ -335,7 +335,7 @@ impl Cluster {
         let (shards, ledger) = self.recover_shards(node)?;
         self.last_token += 1;
         let ClusterNode { config, directory, .. } = &self.nodes[node];
-        let worker = Worker::new(directory.store, &config.routes, map, self.last_token << 32);
+        let worker = Worker::new(directory.store, &config.routes, map, directory.level.active, self.last_token << 32);
         let facts = (!self.is_standalone).then(|| self.facts(node));
         self.nodes[node].process = Some(Process::new(shards, ledger, worker, facts));
         self.note(node, format_args!("starts"));

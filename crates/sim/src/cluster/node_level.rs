@@ -30,6 +30,7 @@ impl Cluster {
             return;
         }
         self.nodes[node].directory.level = raised;
+        self.process(node).worker.routing.level = raised.active;
         self.note(node, format_args!("stores {raised:?}"));
         for shard in 0..self.process(node).shards.len() {
             let after_us = self.level_delay_us();

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 use engine::allowances::Ledger;
 use engine::event::{Event, Op, Request};
+use engine::priority::BackgroundQueue;
 use engine::shard::Shard;
 use model::{GroupId, TokenId};
 use registry::RegistryView;
@@ -50,6 +51,7 @@ pub(super) struct RunningShard {
     pub(super) accepted: BTreeMap<u64, bool>,
     /// The heartbeats that wait for its next event.
     pub(super) heartbeats: Vec<Event>,
+    pub(super) background: BackgroundQueue,
     pub(super) is_burst_scheduled: bool,
     pub(super) timer_us: Option<u64>,
     pub(super) paused_until_us: u64,
@@ -92,6 +94,7 @@ impl RunningShard {
             queue: VecDeque::new(),
             accepted: BTreeMap::new(),
             heartbeats: Vec::new(),
+            background: BackgroundQueue::default(),
             is_burst_scheduled: false,
             timer_us: None,
             paused_until_us: 0,

@@ -1,7 +1,10 @@
 //! The driver of a simulated node's shards: it delivers their events and executes their effects.
 
-use bytes::Bytes;
-use engine::event::{Effect, Effects, Event, Op, PeerMessage, ReplyTo, Request, RowChange, TierDone, TierJob};
+use engine::event::{
+    Effect, Effects, Event, Op, PeerBatches, PeerMessage, ReplicaMessage, ReplyTo, Request, RowChange, TierDone,
+    TierJob,
+};
+use engine::priority::SLICE_US;
 use engine::shard::{ReplicaReport, Shard, ShardStats};
 use model::{GroupId, NodeId};
 use replication::control::ShardReplicas;
@@ -22,6 +25,8 @@ pub(super) enum ShardEvent {
     IoComplete(DiskJobId),
     Timer(u64),
     Burst,
+    /// The shard receives its next background event.
+    Background,
 }
 
 impl Cluster {
@@ -77,7 +82,9 @@ impl Cluster {
         if running.machine.is_none() {
             return self.refuse_requests(node, shard);
         }
+        let is_background = matches!(event, ShardEvent::Background);
         let event = match event {
+            ShardEvent::Background => running.background.pop(),
             ShardEvent::Deliver(event) => Some(*event),
             ShardEvent::Request => running.take_request().map(Event::Request),
             ShardEvent::Timer(at_us) => running.timer_us.take_if(|armed_us| *armed_us == at_us).map(|_| Event::Timer),
@@ -88,11 +95,23 @@ impl Cluster {
             ShardEvent::IoComplete(_) if running.is_stalled => None,
             ShardEvent::IoComplete(id) => self.complete_io(node, shard, id),
         };
+        let event = if is_background { event } else { event.and_then(|event| self.hold_back(node, shard, event)) };
         let Some(event) = event else { return Ok(()) };
         for heartbeat in std::mem::take(&mut self.process(node).shards[shard].heartbeats) {
             self.step(node, shard, heartbeat)?;
         }
         self.step(node, shard, event)
+    }
+
+    /// Lets later foreground events overtake a background event. Returns any other event.
+    fn hold_back(&mut self, node: usize, shard: usize, event: Event) -> Option<Event> {
+        let now_us = self.now_us;
+        let foreground = self.process(node).shards[shard].background.hold_back(now_us, event);
+        if foreground.is_none() {
+            let after_us = self.rng.below(4 * SLICE_US);
+            self.schedule_on(node, after_us, NodeEvent::Shard(shard, ShardEvent::Background));
+        }
+        foreground
     }
 
     fn step(&mut self, node: usize, shard: usize, event: Event) -> Result<(), ScenarioViolation> {
@@ -128,6 +147,7 @@ impl Cluster {
     }
 
     pub(super) fn execute(&mut self, node: usize, shard: usize, mut effects: Effects) -> Result<(), ScenarioViolation> {
+        let mut batches = PeerBatches::default();
         for effect in effects.drain() {
             #[cfg(feature = "mutations")]
             let effect = self.tamper_with_effect(node, shard, effect);
@@ -166,7 +186,11 @@ impl Cluster {
                 Err(Effect::SendGroup { to, message }) => self.send_to_group(node, to, message),
                 Err(Effect::SendPeer { to, group, message, frames }) => {
                     self.check_message(node, shard, to, group, &message)?;
-                    self.send(node, to, group, &message, Bytes::from(frames.concat()));
+                    batches.push(
+                        self.nodes[node].directory.level.active,
+                        to,
+                        ReplicaMessage { group, message, frames },
+                    );
                 }
                 Err(Effect::SendHeartbeat { to, heartbeat }) => {
                     self.check_renewals(node, shard, to, &heartbeat)?;
@@ -176,7 +200,7 @@ impl Cluster {
                 Err(_) => {}
             }
         }
-        Ok(())
+        batches.drain().try_for_each(|(to, envelope)| self.send_envelope(node, to, envelope))
     }
 
     /// Passes a shard's status to the oracle, the routing table and the agent.

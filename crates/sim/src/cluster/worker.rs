@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use engine::driver::Leaders;
 use engine::event::{Append, Op, Reply, SessionId};
 use engine::forwarding::{Forwarder, Output, RequestKind, Topology};
-use model::{GroupId, NodeId, Routes};
+use model::{FeatureLevel, GroupId, NodeId, Routes};
 use replication::control::ClusterMap;
 use replication::membership::Store;
 
@@ -29,6 +29,7 @@ pub(super) struct Worker {
 pub(super) struct Routing {
     pub(super) leaders: Leaders,
     pub(super) map: ClusterMap,
+    pub(super) level: FeatureLevel,
 }
 
 pub(super) struct ClientRequest {
@@ -57,11 +58,11 @@ pub(super) enum Requester {
 
 impl Worker {
     /// See [`Forwarder::new`] for `first_number`.
-    pub(super) fn new(store: Store, routes: &Routes, map: ClusterMap, first_number: u64) -> Self {
+    pub(super) fn new(store: Store, routes: &Routes, map: ClusterMap, level: FeatureLevel, first_number: u64) -> Self {
         let leaders = Leaders::new(store, routes);
         leaders.set_map(&map);
         Self {
-            routing: Routing { leaders, map },
+            routing: Routing { leaders, map, level },
             forwarder: Forwarder::new(store.node, first_number),
             inbox: VecDeque::new(),
             requesters: BTreeMap::new(),
@@ -92,6 +93,10 @@ impl Topology for Routing {
 
     fn map(&self) -> ClusterMap {
         self.map.clone()
+    }
+
+    fn feature_level(&self) -> FeatureLevel {
+        self.level
     }
 }
 

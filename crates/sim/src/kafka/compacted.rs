@@ -412,6 +412,7 @@ impl CompactedHistory {
             leader_epoch: 0,
             guard: None,
             follows_unacknowledged: false,
+            connection: 0,
         }))
     }
 }

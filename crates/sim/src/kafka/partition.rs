@@ -134,6 +134,7 @@ impl PartitionHistory {
             leader_epoch: 0,
             guard: None,
             follows_unacknowledged: false,
+            connection: 0,
         };
         (numbers, Op::Produce(Box::new(produce)))
     }

@@ -483,14 +483,11 @@ impl SingleNodeSim {
         });
         let create = options.create.then(|| self.random_spec());
         let append = Append {
-            target,
-            batch,
             match_seq_num: options.match_seq_num,
             fencing_token: options.fencing_token.as_deref().map(fencing_token),
             create,
             session: options.session.map(|(session, _)| session),
-            origin: None,
-            writer: None,
+            ..Append::new(target, batch)
         };
         self.attempts.send(attempt, sent);
         let kind = ClientRequestKind::Append { sets_token, fencing_token: options.fencing_token, cipher };

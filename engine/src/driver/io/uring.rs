@@ -23,7 +23,7 @@ use crate::driver::abort::{ExitOnPanic, exit_on_device_failure};
 use crate::driver::doorbell::Doorbell;
 #[cfg(feature = "faults")]
 use crate::driver::faults::{self, DelayedCompletions, FaultPoint};
-use crate::driver::io::limit::{IoLimit, IoShare, PART_BYTES};
+use crate::driver::io::limit::{IoLimit, IoShare};
 use crate::driver::io::probe::DurabilityOp;
 use crate::driver::io::request::{Completion, Device, ExtentWrite, LogRead, check_transfer};
 use crate::driver::io::stall::{IoWatch, WatchedOperation};
@@ -157,7 +157,7 @@ impl LogRing {
             }
             None => self.waiting.front()?.len(),
         };
-        Some(remaining_bytes.min(PART_BYTES))
+        Some(remaining_bytes.min(self.io_share.part_bytes()))
     }
 
     /// Moves the oldest waiting read into a slot, and returns that slot.
@@ -461,6 +461,7 @@ mod tests {
     use super::*;
     use crate::driver::doorbell::Doorbell;
     use crate::driver::io::limit::IN_FLIGHT_BYTES_MAX;
+    use crate::driver::io::limit::PART_BYTES;
     use crate::driver::io::read_buffers::ReadBuffers;
     use crate::driver::io::segment_files::{LogDir, SegmentFile, SegmentFiles};
     use crate::event::{LogReadId, ReadFailure};

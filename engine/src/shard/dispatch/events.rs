@@ -9,6 +9,7 @@ use crate::shard::config::CONTROL_BYTES_MAX;
 use crate::shard::dispatch::resources::restore::restore_bytes_max;
 use crate::shard::dispatch::resources::tokens::{Descendants, revocation_bytes_max};
 use crate::shard::dispatch::storage::compaction::compaction_bytes_max;
+use crate::shard::dispatch::writes::congestion::{has_time_for, refuse};
 use crate::shard::groups::Groups;
 use crate::shard::groups::consumers::CONSUMER_CHANGE_BYTES_MAX;
 use crate::shard::groups::lookup::merge_lists;
@@ -54,6 +55,13 @@ impl Shard {
         self.cx.work.last()
     }
 
+    /// Returns true if appends will soon be rejected unless background work frees space in the log.
+    #[must_use]
+    pub fn is_log_filling(&self) -> bool {
+        self.log.appendable_bytes() < self.log.half_capacity_bytes(&self.cx.config) / 4
+            || self.log.needs_trimmed_space()
+    }
+
     /// Returns true if every accepted request is durable and has its reply. A draining shard must also have written or
     /// abandoned its final checkpoint, and have no leadership left to transfer.
     #[must_use]
@@ -69,12 +77,21 @@ impl Dispatcher {
         step.cx.work.begin(StepKind::of(&event));
         self.replicator.begin_step(step.now);
         // These events are followed by `BurstEnd`, which polls background work once for the whole burst.
-        let is_part_of_burst = matches!(event, Event::Request(_) | Event::Peer { .. } | Event::Heartbeat { .. });
+        let is_part_of_burst = if matches!(event, Event::Timer) {
+            !self.timer.is_work_due(step.now)
+        } else {
+            matches!(
+                event,
+                Event::Request(_) | Event::Peer { .. } | Event::Heartbeat { .. } | Event::ExtentDurable { .. }
+            )
+        };
         match event {
             Event::Request(request) => self.on_request(step, request),
             Event::BurstEnd => {
                 self.process_durable_extents(step);
+                self.stage_waiting(step);
                 self.flush(step);
+                self.update_window_state(step);
             }
             Event::ExtentDurable { lsn } => self.on_extent_durable(step, lsn),
             Event::LogRead { id, result } => self.on_log_read(step, id, result),
@@ -188,6 +205,13 @@ impl Dispatcher {
     }
 
     fn on_request(&mut self, step: &mut Step<'_>, request: Request) {
+        if let Some(request) = self.pass_window(step, request) {
+            self.on_admitted_request(step, request);
+        }
+    }
+
+    /// Serves a request that has passed the window, unless it must wait for something else.
+    pub(super) fn on_admitted_request(&mut self, step: &mut Step<'_>, request: Request) {
         let needed_bytes = log_bytes_max(step.groups, &request.op);
         // The end of a session must not overtake the session's appends.
         let ends_session = planted!(matches!(request.op, Op::EndSession(_)), SessionEndOvertakes => false);
@@ -249,6 +273,9 @@ impl Dispatcher {
     }
 
     fn serve(&mut self, step: &mut Step<'_>, request: Request) {
+        if !has_time_for(step.now.mono_us, &request, |_| 0) {
+            return refuse(step, request.reply_to);
+        }
         // A probe checks leadership itself, and needs no ReadIndex round.
         if matches!(request.op, Op::Probe { .. }) || !self.reject_if_not_leader(step, &request) {
             self.dispatch_request(step, request);
@@ -287,6 +314,7 @@ impl Dispatcher {
                 self.subscriptions.cancel(step.now.mono_us, ReplyTo { worker: to.worker, token });
                 self.replicator.cancel_repair(ReplyTo { worker: to.worker, token });
             }
+            Op::CancelAppend(cancellation) => self.cancel_append(step, to.worker, cancellation),
             Op::CreateStream { target, spec, request_key } => self.create_stream(step, to, &target, spec, request_key),
             Op::EnsureStream { target, spec, omitted } => self.ensure_stream(step, to, &target, spec, omitted),
             Op::ReconfigureStream { target, change, defaults } => {
@@ -353,8 +381,14 @@ impl Dispatcher {
         }
     }
 
-    /// Retries work that was waiting for space in the open extent, as far as space allows.
+    /// Retries work that was waiting for space in the open extent, and writes the extent.
     pub(super) fn retry_deferred(&mut self, step: &mut Step<'_>) {
+        self.stage_deferred(step);
+        self.flush(step);
+    }
+
+    /// Stages work that was waiting for space in the open extent, as far as space allows.
+    pub(super) fn stage_deferred(&mut self, step: &mut Step<'_>) {
         self.write_persist_queue(step);
         self.step_towards_targets(step);
         self.write_snapshot_frames(step);
@@ -370,7 +404,6 @@ impl Dispatcher {
             }
             self.serve(step, request);
         }
-        self.flush(step);
     }
 
     fn prepare_segment(&mut self, step: &mut Step<'_>) {
@@ -386,7 +419,7 @@ impl Dispatcher {
     pub(super) fn has_no_pending_requests(&self, log: &Log, groups: &Groups) -> bool {
         log.writer().is_idle()
             && !self.reader.has_woken()
-            && self.deferred.is_empty() && self.paused.is_empty()
+            && self.deferred.is_empty() && self.paused.is_empty() && self.waiting.is_empty()
             && groups.row_schedule.queued.is_empty() && !self.tier.holds_replies()
             // Entries received from another leader are that leader's responsibility.
             && groups.iter().all(|g| g.log.is_empty() || g.leader_state.is_none())
@@ -441,6 +474,7 @@ pub(super) fn log_bytes_max(groups: &Groups, op: &Op) -> usize {
         | Op::Follow(_)
         | Op::Watch(_)
         | Op::CancelFollow(_)
+        | Op::CancelAppend(_)
         | Op::GetStreamConfig { .. }
         | Op::DescribeStream { .. }
         | Op::AppliedIndex { .. }

@@ -54,7 +54,7 @@ impl Shard {
     /// Returns the current counters and gauges.
     #[must_use]
     pub fn stats(&self) -> ShardStats {
-        let Dispatcher { reader, replicator, indexer, deferred, paused, tier, .. } = &self.dispatcher;
+        let Dispatcher { reader, replicator, indexer, deferred, paused, waiting, tier, .. } = &self.dispatcher;
         let usage = self.log.segments().usage(self.log.writer().end());
         // The cleaner's reserve is not available for data.
         let cleaner_reserve_bytes = cleaner_reserve_bytes(self.log.geometry().segment_bytes);
@@ -101,7 +101,7 @@ impl Shard {
             index_bytes_max: self.cx.config.index_bytes_max as u64,
             // The header of an empty open extent is not waiting to be written.
             pending_bytes: if self.log.writer().is_idle() { 0 } else { self.log.writer().pending_bytes() },
-            deferred_count: (deferred.len() + paused.len()) as u64,
+            deferred_count: (deferred.len() + paused.len() + waiting.len()) as u64,
             segments_count: usage.segments_count,
             segments_free_count: usage.segments_free_count,
             segments_max: usage.segments_max,

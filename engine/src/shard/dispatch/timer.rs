@@ -26,6 +26,12 @@ impl Timer {
         self.idle_at_us = Some(now.mono_us + IDLE_US);
     }
 
+    /// Returns false if the timer has fired only for an idle extent or for the window.
+    pub(super) fn is_work_due(&self, now: Now) -> bool {
+        self.armed_us.is_none_or(|at_us| now.mono_us < at_us)
+            || self.work_at_us.is_some_and(|at_us| at_us <= now.mono_us + SLACK_US)
+    }
+
     /// Schedules the background work for a group's consumers, if this node leads it and there is any.
     pub(crate) fn note_consumers(&mut self, group: &Group, now: Now) {
         if group.has_unfinished_consumers() {
@@ -40,7 +46,16 @@ impl Timer {
 
 impl Dispatcher {
     pub(super) fn on_timer(&mut self, step: &mut Step<'_>) {
+        let is_work_due = self.timer.is_work_due(step.now);
         self.timer.armed_us = None;
+        if is_work_due {
+            self.timer.work_at_us = None;
+            self.do_timed_work(step);
+        }
+        self.request_idle_extent(step);
+    }
+
+    fn do_timed_work(&mut self, step: &mut Step<'_>) {
         self.tick_replicas(step);
         self.process_durable_extents(step);
         self.indexer.expire_trim_grace(step);
@@ -57,7 +72,6 @@ impl Dispatcher {
         self.poll_erasure(step);
         self.write_cleaner_extent(step);
         self.retry_deferred(step);
-        self.write_idle_extent(step);
     }
 
     /// Stages the queued writes of coordinators and then the background tasks, as far as space allows. Those of a group
@@ -202,17 +216,16 @@ impl Dispatcher {
             || !self.replicator.quorum_has_space(slot, WritePurpose::Data)
     }
 
-    /// Writes an empty extent recording that the previous one is durable, so that losing that extent is detected as
+    /// Requests an empty extent recording that the previous one is durable, so that losing that extent is detected as
     /// corruption and not mistaken for a torn write.
-    fn write_idle_extent(&mut self, step: &mut Step<'_>) {
+    fn request_idle_extent(&mut self, step: &mut Step<'_>) {
         if self.timer.idle_at_us.is_none_or(|at| step.now.mono_us < at) {
             return;
         }
         self.timer.idle_at_us = None;
         let writer = step.log.writer();
         if planted!(writer.is_idle() && !writer.ends_with_empty_extent(), IdleExtentMissing => false) {
-            step.log.request_seal();
-            self.flush(step);
+            step.log.request_empty_extent();
         }
     }
 
@@ -231,8 +244,8 @@ impl Dispatcher {
         });
         let has_removals = step.groups.has_pending_removals() || self.changes.next_with_work(step.groups).is_some();
         let removal_us = has_removals.then_some(step.now.mono_us + REMOVAL_PAUSE_US);
-        let Some(at_us) = earliest(&[
-            idle_at_us,
+        self.timer.work_at_us = earliest(&[
+            self.timer.work_at_us,
             deadline_us,
             removal_us,
             self.has_ready_work(step).then_some(step.now.mono_us),
@@ -254,9 +267,8 @@ impl Dispatcher {
             self.indexer.trim_grace().next_us(),
             self.replicator.next_tick_us(step.cx),
             self.replicator.next_health_poll_us(&step.cx.config),
-        ]) else {
-            return;
-        };
+        ]);
+        let Some(at_us) = earliest(&[self.timer.work_at_us, idle_at_us, self.next_window_us(step)]) else { return };
         // Deadlines are rounded, so a timer that fires slightly late is not reset.
         if self.timer.armed_us.is_none_or(|armed| at_us + SLACK_US < armed) {
             self.timer.armed_us = Some(at_us);

@@ -16,6 +16,7 @@ use crate::event::{AppendTimes, Effect, Effects, Now, Reply, ReplyTo};
 use crate::format::frame::FrameHeader;
 use crate::log::Lsn;
 use crate::log::extent::StagedFrame;
+use crate::shard::congestion::Load;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::log::Log;
 use crate::stream::op::{BatchOp, ControlOp};
@@ -107,6 +108,8 @@ pub(crate) struct GroupPart {
     pub(crate) ops: Vec<StagedOp>,
     pub(crate) frames: Descriptor,
     pub(crate) spans: Spans,
+    /// The appends of clients among `ops`.
+    pub(crate) load: Load,
 }
 
 /// The contents of the open extent.
@@ -121,6 +124,8 @@ pub(crate) struct StagingArea {
     orphaned_groups: BTreeSet<GroupSlot>,
     /// True if any group may have state to persist even though nothing was staged.
     must_seal: bool,
+    /// True if the extent must be written, although no group may have anything to persist.
+    is_requested: bool,
     /// The groups for which replication needs this extent. One may be listed several times, or have been removed.
     replicated_groups: Vec<GroupSlot>,
     /// True if the extent must record each group's applied index as its commit index.
@@ -154,6 +159,7 @@ impl StagingArea {
             replicated_persists: Vec::new(),
             orphaned_groups: BTreeSet::new(),
             must_seal: false,
+            is_requested: false,
             replicated_groups: Vec::new(),
             records_applied: false,
         }
@@ -171,14 +177,28 @@ impl StagingArea {
             Some(position) => &mut self.parts[position],
             None => {
                 let frames = Descriptor { frames_count: 0, frames_bytes: 0, frames_crc: 0, is_configuration: false };
-                self.parts.push(GroupPart { slot, ops: Vec::new(), frames, spans: Spans::default() });
+                self.parts.push(GroupPart {
+                    slot,
+                    ops: Vec::new(),
+                    frames,
+                    spans: Spans::default(),
+                    load: Load::default(),
+                });
                 self.parts.last_mut().expect("just added")
             }
         };
         let frame_bytes = frame.add_to_descriptor(&mut part.frames);
         part.frames.is_configuration |= op.is_configuration();
         part.spans.add(frame.offset, frame_bytes);
+        if matches!(op, StagedOp::Batch(_, BatchReply::Ack(_), _)) {
+            part.load = part.load + Load::of_append(frame_bytes as usize);
+        }
         part.ops.push(op);
+    }
+
+    /// Returns the load of the staged appends.
+    pub(crate) fn load(&self) -> Load {
+        self.parts.iter().fold(Load::default(), |sum, part| sum + part.load)
     }
 
     /// Returns true if a group has staged operations that are not yet proposed.
@@ -225,6 +245,11 @@ impl Log {
     /// Requests that the open extent is sealed even if it has no frames.
     pub(crate) fn request_seal(&mut self) {
         self.stage.must_seal = true;
+    }
+
+    /// Like [`Self::request_seal`], if no group has anything to persist. The seal then visits none of them.
+    pub(crate) const fn request_empty_extent(&mut self) {
+        self.stage.is_requested = true;
     }
 
     /// Like [`Self::request_seal`], for the replicated entries or the hard state of one group.
@@ -342,12 +367,13 @@ impl Log {
     }
 
     pub(crate) fn must_seal(&self) -> bool {
-        self.stage.must_seal || !self.stage.replicated_groups.is_empty()
+        self.stage.must_seal || self.stage.is_requested || !self.stage.replicated_groups.is_empty()
     }
 
     /// Submits a sealed extent to the device, which satisfies any request to seal.
     pub(crate) fn write_extent(&mut self, lsn: Lsn, bytes: Bytes, effects: &mut Effects) {
         self.stage.must_seal = false;
+        self.stage.is_requested = false;
         self.stage.replicated_groups.clear();
         let segment = self.geometry.segment(lsn);
         let offset = self.geometry.offset(lsn);

@@ -74,6 +74,8 @@ impl FormatReport {
             | Feature::TokenIssuers
             | Feature::SecondCopies
             | Feature::LostAndFound
+            | Feature::ForwardedCallers
+            | Feature::BatchedEntries
             | Feature::RetentionForEver => false,
         };
         self.level = Feature::ALL.into_iter().filter(is_used).map(Feature::level).fold(self.level, Ord::max);

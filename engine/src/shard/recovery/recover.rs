@@ -19,6 +19,7 @@ use crate::log::{Geometry, Lsn, SegmentNo};
 use crate::shard::checkpoint::Checkpointer;
 use crate::shard::checkpoint::load::{LoadError, LoadedCheckpoint, load, replay_end};
 use crate::shard::config::{GROUPS_MAX, RecoveryError, ShardConfig, segment_header};
+use crate::shard::congestion::{AppendWindow, FairQueue};
 use crate::shard::context::Context;
 use crate::shard::erasure::ErasureState;
 use crate::shard::groups::Groups;
@@ -337,6 +338,9 @@ impl Shard {
 
                 deferred: VecDeque::new(),
                 paused: VecDeque::new(),
+                window: AppendWindow::default(),
+                is_window_open: true,
+                waiting: FairQueue::default(),
                 full_windows: BTreeSet::new(),
                 poisoned: BTreeSet::new(),
                 changes: ReplicaChanges::default(),

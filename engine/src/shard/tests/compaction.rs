@@ -99,6 +99,7 @@ fn produce_as(rig: &mut Rig, producer: Option<ProducerSequence>, entries: &[Entr
         leader_epoch: 1,
         guard: None,
         follows_unacknowledged: false,
+        connection: 0,
     };
     appended(rig.request(Op::Produce(Box::new(produce)))).start.seq_num
 }

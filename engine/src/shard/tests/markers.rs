@@ -27,6 +27,7 @@ pub(super) fn batch(sequence: u32, tail: u64) -> Op {
         leader_epoch: 1,
         guard,
         follows_unacknowledged: false,
+        connection: 0,
     }))
 }
 

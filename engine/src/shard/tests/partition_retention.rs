@@ -31,6 +31,7 @@ fn produce(rig: &mut Rig) -> u64 {
         leader_epoch: 9,
         guard: None,
         follows_unacknowledged: false,
+        connection: 0,
     };
     appended(rig.request(Op::Produce(Box::new(produce))));
     rig.append("other", &[&vec![b'x'; 270_000]]);

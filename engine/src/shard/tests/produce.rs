@@ -67,6 +67,7 @@ fn produce_records(stream: &str, producer: Option<ProducerSequence>, records: &[
         leader_epoch: 9,
         guard: None,
         follows_unacknowledged: false,
+        connection: 0,
     }
 }
 

@@ -23,8 +23,15 @@ pub(super) fn write(rig: &mut Rig, id: u64, sequence: u32) -> u64 {
     let batch = build_transactional_batch(&[NewRecord::default()], Compression::None, producer);
     let batch = validate(batch, &Rules::default()).expect("valid");
     let guard = Some(Guard { tail: tail(rig), is_version_2: false });
-    let produce =
-        Produce { target: target("p"), topic_id: TOPIC, batch, leader_epoch: 0, guard, follows_unacknowledged: false };
+    let produce = Produce {
+        target: target("p"),
+        topic_id: TOPIC,
+        batch,
+        leader_epoch: 0,
+        guard,
+        follows_unacknowledged: false,
+        connection: 0,
+    };
     appended(rig.request(Op::Produce(Box::new(produce)))).start.seq_num
 }
 

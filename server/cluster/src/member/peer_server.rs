@@ -177,7 +177,7 @@ impl PeerServer {
         let class_shards = services.shard_client.class_shards_count();
         let reply = HandshakeReply::Connected { feature_level_max, time, class_shards };
         send_response(&mut stream, request.reply(Ok(reply))).await?;
-        peer_connection::serve(services, peers, request.from, request.kind, stream).await
+        peer_connection::serve(Rc::clone(&self.worker), peers.clone(), request.from, request.kind, stream).await
     }
 
     fn status(&self) -> NodeStatus {

@@ -194,7 +194,7 @@ mod tests {
         request: SessionRequest,
         reserve: impl FnOnce(usize) -> bool,
     ) -> Result<FetchSession, ErrorCode> {
-        tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(slot.begin(request, reserve))
+        tokio::runtime::LocalRuntime::new().unwrap().block_on(slot.begin(request, reserve))
     }
 
     /// Runs a fetch in which `with_records` get records. Returns the session ID, the partitions with their offsets, and

@@ -21,7 +21,6 @@ use tokio::sync::Notify;
 use crate::auth::{Access, TokenCache};
 use crate::connection::h2_flood_guard::{InboundState, ReceivedFrames};
 use crate::connection::recv_buffer::RecvBuffer;
-use crate::connection::send_fairness::SendScheduler;
 use crate::connection::share::ConnectionShare;
 use crate::connection::stream::{ClientStream, SharedStream, SocketProbe, SocketState};
 use crate::connection::unauthenticated::{Progress, Unauthenticated, UnauthenticatedEntry};
@@ -30,6 +29,7 @@ use crate::memory::{
     BudgetClient, Charge, MemoryCategory, MemoryPool, REQUEST_BYTES, WorkerMemoryBudget, memory_busy_error,
 };
 use crate::pool::Permits;
+use crate::shard_client::caller::CallerConnection;
 use crate::shutdown_phase::ShutdownPhase;
 use crate::usage::worker::MeteredMinutes;
 
@@ -76,8 +76,6 @@ pub struct ConnectionMonitor {
     phase: Cell<ShutdownPhase>,
     all_closed: Notify,
     ticked: Notify,
-    /// Schedules the large writes of these connections.
-    pub send_scheduler: SendScheduler,
     /// Time of the last log line about a flood.
     flood_logged_at: Cell<Option<u32>>,
 }
@@ -85,6 +83,8 @@ pub struct ConnectionMonitor {
 /// The state of one client connection.
 pub struct ClientConnection {
     id: u64,
+    /// The state that the appends of this connection share.
+    pub caller: Rc<CallerConnection>,
     peer: Option<SocketAddr>,
     socket: OnceCell<SocketProbe>,
     seconds_at_start: u32,
@@ -145,7 +145,6 @@ impl ConnectionMonitor {
             phase: Cell::new(ShutdownPhase::Serving),
             all_closed: Notify::new(),
             ticked: Notify::new(),
-            send_scheduler: SendScheduler::new(),
             flood_logged_at: Cell::new(None),
         }
     }
@@ -337,6 +336,7 @@ impl ClientConnection {
     fn new(id: u64, now: u32, budget_client: Rc<BudgetClient>) -> Self {
         Self {
             id,
+            caller: Rc::default(),
             peer: None,
             socket: OnceCell::new(),
             seconds_at_start: now,
@@ -578,6 +578,7 @@ impl ClientConnection {
     pub fn on_h2_preface(&self) {
         self.record_progress(Progress::Started);
         self.is_h2.set(true);
+        self.caller.allows_cancellation.set(true);
     }
 
     /// Records a read of HTTP/2 frames, and the state that they end in.
@@ -664,6 +665,7 @@ pub struct ConnectionGuard {
 
 impl Drop for ConnectionGuard {
     fn drop(&mut self) {
+        self.connection.caller.allows_cancellation.set(false);
         self.connection.prevent_replacement();
         self.monitor.connections.borrow_mut().remove(&self.connection.id);
         self.monitor.metrics.connections.sub(1);

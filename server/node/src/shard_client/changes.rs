@@ -163,6 +163,7 @@ fn describe(router: &Router, op: &Op) -> Option<Change> {
         | Op::Follow(_)
         | Op::Watch(_)
         | Op::CancelFollow(_)
+        | Op::CancelAppend(_)
         | Op::GetStreamConfig { .. }
         | Op::DescribeStream { .. }
         | Op::NoteClaim { .. }

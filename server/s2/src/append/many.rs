@@ -16,6 +16,7 @@
 mod admission;
 mod entry;
 mod outbox;
+mod running;
 
 use std::collections::BTreeSet;
 use std::future::poll_fn;
@@ -29,13 +30,14 @@ use futures_util::future::LocalBoxFuture;
 use futures_util::stream::{FuturesUnordered, LocalBoxStream};
 use node::auth::Access;
 use node::memory::Charge;
-use node::time_slice::pace;
+use node::time_slice::pace_appends;
 
-use self::admission::{Admission, Permit};
+use self::admission::Admission;
 pub(crate) use self::entry::CallContext;
 use self::entry::EntryLabel;
 use self::outbox::Outbox;
 pub(crate) use self::outbox::{Protocol, Results};
+use self::running::Completion;
 use super::single::MetadataRefresh;
 
 /// The entries of one message of the client.
@@ -62,6 +64,7 @@ pub(crate) fn start(context: CallContext, inputs: LocalBoxStream<'static, CallIn
         inputs: Some(inputs),
         message: None,
         refresh: Rc::default(),
+        received_us: 0,
         open_ids: BTreeSet::new(),
         admission: Admission::default(),
         running: FuturesUnordered::new(),
@@ -79,6 +82,8 @@ struct Call {
     message: Option<Message>,
     /// Shared by the entries of `message`.
     refresh: Rc<MetadataRefresh>,
+    /// The time at which `message` was received, from which the timeouts of its entries count.
+    received_us: u64,
     /// The IDs of the entries without a result.
     open_ids: BTreeSet<u64>,
     admission: Admission,
@@ -88,18 +93,17 @@ struct Call {
     error: Option<ApiError>,
 }
 
-struct Completion {
-    label: EntryLabel,
-    permit: Permit,
-    result: Result<EntryOutput, EntryError>,
-}
-
 impl Call {
     /// Runs the call. When it ends, even with an error, every entry that was started has its result.
     async fn run(mut self) -> Result<(), ApiError> {
-        while !self.is_finished() {
+        for step in (0..CLOCK_STEPS).cycle() {
+            if self.is_finished() {
+                break;
+            }
             poll_fn(|cx| self.poll_step(cx)).await;
-            pace().await;
+            if step == 0 {
+                pace_appends().await;
+            }
         }
         self.error.map_or(Ok(()), Err)
     }
@@ -161,23 +165,19 @@ impl Call {
         message.entries.reverse();
         self.message = Some(message);
         self.refresh = Rc::default();
+        self.received_us = self.context.worker.services.shard_client.now_us();
     }
 
     fn start_entry(&mut self, entry: Entry, access: Result<Access, ApiError>) {
-        let label = self.context.label(&entry);
+        let label = CallContext::label(&entry, self.received_us);
         let admitted = access.and_then(|access| {
             let request = entry.request?;
             let permit = self.admission.admit(&self.context, &request, &access)?;
             Ok((request, access, permit))
         });
         match admitted {
-            Ok((request, access, mut permit)) => {
-                let context = Rc::clone(&self.context);
-                let refresh = Rc::clone(&self.refresh);
-                self.running.push(Box::pin(async move {
-                    let result = context.execute(request, &access, &refresh, &mut permit.charge).await;
-                    Completion { label, permit, result }
-                }));
+            Ok((request, access, permit)) => {
+                self.running.push(self.context.start(label, request, &access, &self.refresh, permit))
             }
             Err(error) => self.finish(label, Err(error.into())),
         }
@@ -190,3 +190,6 @@ impl Call {
         self.outbox.push(label.id, result);
     }
 }
+
+/// The number of steps between two checks of the time slice. Reading the clock costs a tenth of a usual step.
+const CLOCK_STEPS: usize = 4;

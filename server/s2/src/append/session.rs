@@ -35,7 +35,7 @@ use node::session::SessionSlot;
 use node::shard_client::leader_wait::LeaderWait;
 use node::shard_client::{ELECTION_TIME_MAX, PendingCall, SubmitError};
 use node::shutdown_phase::ShutdownPhase;
-use node::time_slice::poll_pace;
+use node::time_slice::poll_pace_appends;
 use node::usage::worker::MeteredStream;
 use node::worker::Worker;
 use tokio::time::{Instant, Sleep};
@@ -251,7 +251,8 @@ impl AppendSession {
                 return self.worker.services.shard_client.wait_for_queue_space(cx);
             }
             // A lone input never yields.
-            if matches!(self.input, RequestBodyState::Ended) || (inputs_count > 1 && poll_pace(cx).is_pending()) {
+            if matches!(self.input, RequestBodyState::Ended) || (inputs_count > 1 && poll_pace_appends(cx).is_pending())
+            {
                 return;
             }
             match self.poll_append(cx) {

@@ -1,6 +1,10 @@
 //! One append or one Locate, as a unary gRPC call or as an entry of a multiplexed append.
 
+mod direct;
+
 use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
 
 use api::grpc::append::{AppendInput, append_response};
 use api::grpc::v1::{self, Intent};
@@ -8,10 +12,10 @@ use api::grpc::{basin_name, stream_name};
 use api::proto::group_of_stream;
 use api::writer::WriterFields;
 use api::{ApiError, Code};
-use engine::event::{BasinInfo, StreamSpec};
+use engine::event::{Appended, BasinInfo, StreamSpec};
 use http::HeaderMap;
 use model::grant::AccessTarget;
-use model::{BasinName, Failure, Operation, StreamName};
+use model::{BasinName, Failure, GroupId, Operation, StreamName};
 use node::audit;
 use node::auth::Access;
 use node::connection::timeouts::ClientConnection;
@@ -21,6 +25,7 @@ use node::usage::Meter;
 use node::worker::Worker;
 use tokio::sync::OnceCell;
 
+use self::direct::DirectAppend;
 use super::wire::ack;
 use super::worker_hint::worker_hint;
 use super::{APPEND_OPERATIONS, AppendRequestOptions, append_batch, should_create_stream, stream_config_header};
@@ -32,6 +37,22 @@ pub(crate) struct SingleRequest<'a> {
     pub(crate) connection: &'a Rc<ClientConnection>,
     pub(crate) access: &'a Access,
     pub(crate) headers: &'a HeaderMap,
+}
+
+/// An append whose names are valid.
+pub(crate) struct NamedAppend {
+    basin: BasinName,
+    stream: StreamName,
+    input: AppendInput,
+    deadline_us: Option<u64>,
+}
+
+/// The result of [`SingleRequest::start_append`].
+pub(crate) enum StartedAppend {
+    /// The append has been sent. Continue with [`SingleRequest::finish_direct`].
+    Direct(DirectAppend),
+    /// Nothing has happened yet. Continue with [`SingleRequest::append_indirectly`].
+    Indirect(Box<NamedAppend>),
 }
 
 /// One refresh of the node's metadata, for requests that have arrived together. It costs a quorum round, and any client
@@ -54,24 +75,63 @@ impl SingleRequest<'_> {
     pub(crate) async fn append(
         self,
         input: AppendInput,
+        deadline_us: Option<u64>,
         refresh: &MetadataRefresh,
     ) -> Result<v1::AppendResponse, ApiError> {
-        let AppendInput { destination, batch, conditions, writer } = input;
+        match self.start_append(input, deadline_us)? {
+            StartedAppend::Direct(append) => self.finish_direct(append).await,
+            StartedAppend::Indirect(append) => Box::pin(self.append_indirectly(*append, refresh)).await,
+        }
+    }
+
+    /// Sends an append to its shard if that needs no waiting.
+    pub(crate) fn start_append(self, input: AppendInput, deadline_us: Option<u64>) -> Result<StartedAppend, ApiError> {
+        let stream = full_stream_name(self.access, &input.destination.stream)?;
+        let basin = basin_name(&input.destination.basin)?;
+        let append = NamedAppend { basin, stream, input, deadline_us };
+        match self.direct_generation(&append) {
+            Some(generation) => self.start_direct(append, generation).map(StartedAppend::Direct),
+            None => Ok(StartedAppend::Indirect(Box::new(append))),
+        }
+    }
+
+    /// Performs an append that may need fresh metadata, a lookup, encryption or a new stream.
+    pub(crate) async fn append_indirectly(
+        self,
+        append: NamedAppend,
+        refresh: &MetadataRefresh,
+    ) -> Result<v1::AppendResponse, ApiError> {
         let services = &self.worker.services;
-        let name = full_stream_name(self.access, &destination.stream)?;
-        let basin = basin_name(&destination.basin)?;
-        refresh.run(services, &basin).await?;
-        let access = self.access.require_on_names(&APPEND_OPERATIONS, Some(&basin), Some(&name))?;
-        let basin = services.router.basin_for(&access, &APPEND_OPERATIONS, &basin)?;
-        services.meters.record_basin(basin.id, &basin.name, Meter::operation(Operation::Append), 1);
-        let options = AppendRequestOptions::from_headers(self.headers, &access)?;
+        refresh.run(services, &append.basin).await?;
+        let (access, basin) = self.authorize_append(&append)?;
+        let NamedAppend { stream, input: AppendInput { destination, batch, conditions, writer }, deadline_us, .. } =
+            append;
+        let options =
+            AppendRequestOptions::from_headers(self.headers, &access)?.called_by(self.connection, deadline_us);
         let options = options.with_writer(WriterFields { stream_id: destination.stream_id, writer })?;
         let metered_bytes = batch.metered_bytes().into();
-        let appended = append_batch(self.worker, self.connection, &basin, &name, &options, batch, conditions).await?;
-        let group_of_name = || services.shard_client.recent_group(&services.router.target(&basin, name));
-        let group = group_of_stream(destination.stream_id).unwrap_or_else(group_of_name);
-        let leader = services.shard_client.group_leader_hint(group);
-        Ok(append_response(&ack(&appended), leader, worker_hint(self.worker, group, metered_bytes)))
+        let appended = append_batch(self.worker, self.connection, &basin, &stream, &options, batch, conditions).await?;
+        let group_of_name = || services.shard_client.recent_group(&services.router.target(&basin, stream));
+        Ok(self.response(
+            &appended,
+            group_of_stream(destination.stream_id).unwrap_or_else(group_of_name),
+            metered_bytes,
+        ))
+    }
+
+    /// Checks that the client may append to the stream, and meters the operation. Returns its permissions and basin.
+    fn authorize_append(self, append: &NamedAppend) -> Result<(Access, Arc<BasinInfo>), ApiError> {
+        let services = &self.worker.services;
+        let access = self.access.require_on_names(&APPEND_OPERATIONS, Some(&append.basin), Some(&append.stream))?;
+        let basin = services.router.basin_for(&access, &APPEND_OPERATIONS, &append.basin)?;
+        services.meters.record_basin(basin.id, &basin.name, Meter::operation(Operation::Append), 1);
+        Ok((access, basin))
+    }
+
+    /// Returns an acknowledgement, with the hints that lead the client to the node and the worker of `group`.
+    fn response(self, appended: &Appended, group: GroupId, metered_bytes: u64) -> v1::AppendResponse {
+        let leader = self.worker.services.shard_client.group_leader_hint(group);
+        append_response(&ack(appended), leader, worker_hint(self.worker, group, metered_bytes))
     }
 
     /// Returns the ID, the tail and the nodes of a stream, which it creates if the intent and the basin allow that.
@@ -129,6 +189,11 @@ impl SingleRequest<'_> {
         }
         Ok(self.worker.services.auto_create_spec(basin, name, &config).await?)
     }
+}
+
+/// Returns the time at which `timeout` ends, if it starts at `start_us`.
+pub(crate) fn deadline_us(start_us: u64, timeout: Duration) -> u64 {
+    start_us.saturating_add(timeout.as_micros().try_into().unwrap_or(u64::MAX))
 }
 
 /// Parses a stream name from a message and prepends the token's prefix.

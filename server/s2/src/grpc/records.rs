@@ -16,12 +16,13 @@ use node::memory::MemoryCategory;
 use node::offload::{JobQueue, offload_if};
 use node::shard_client::locate::is_routed;
 use node::usage::Meter;
+use tokio::time::Instant;
 
 use super::append_start::AppendStart;
 use super::body::GrpcBodyState;
 use super::status::CallError;
 use super::{CallOutput, GrpcCall};
-use crate::append::single::{MetadataRefresh, SingleRequest};
+use crate::append::single::{MetadataRefresh, SingleRequest, deadline_us};
 use crate::append::{APPEND_OPERATIONS, AppendRequestOptions};
 use crate::read::wire::ReadWire;
 use crate::read::{OpenedRead, UnaryRead, check_may_create, open_read, read_unary_batch, start_session};
@@ -39,7 +40,10 @@ impl GrpcCall<'_> {
     pub(super) async fn append(&self, message: Bytes) -> Result<CallOutput, CallError> {
         let queue = JobQueue::Requests(self.access.holder());
         let input = offload_if(proto::has_many_fields(&message), queue, move || append_request(&message)).await?;
-        Ok(CallOutput::from_message(&self.single_request().append(input, &MetadataRefresh::default()).await?))
+        let timeout = self.deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+        let deadline_us = timeout.map(|timeout| deadline_us(self.worker.services.shard_client.now_us(), timeout));
+        let response = self.single_request().append(input, deadline_us, &MetadataRefresh::default()).await?;
+        Ok(CallOutput::from_message(&response))
     }
 
     /// Starts an append session. The response starts immediately; the first message names the basin and the stream.

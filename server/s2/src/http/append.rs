@@ -83,7 +83,7 @@ pub(crate) async fn append(
     let budget_client = connection.budget_client_for(access, Some(basin.id));
     let BufferedBody { bytes, charge } =
         read_whole_body(worker, connection, &budget_client, headers, body, limit).await?;
-    let options = AppendRequestOptions::from_headers(headers, access)?;
+    let options = AppendRequestOptions::from_headers(headers, access)?.called_by(connection, None);
     let queue = JobQueue::Requests(charge.holder());
     let (batch, conditions, writer) = match input {
         BodyEncoding::Json => {

@@ -16,7 +16,7 @@ use node::offload::{JobQueue, offload};
 use node::service::encryption::RecordCipher;
 use node::session::SessionSlot;
 use node::shutdown_phase::ShutdownPhase;
-use node::time_slice::poll_pace;
+use node::time_slice::Pacer;
 use node::usage::Meter;
 use node::worker::Worker;
 use telemetry::stalls::poll_started_at;
@@ -45,6 +45,7 @@ pub(crate) struct ReadSession {
     buffer_charge: Charge,
     /// The start of the task's last poll in which a step was encoded. One poll can take many chunks.
     encoded_in_poll: Option<Instant>,
+    pacer: Pacer,
     is_finished: bool,
     /// The error that ended the session.
     final_error: Option<ApiError>,
@@ -83,6 +84,7 @@ impl ReadSession {
             job: None,
             buffer: WriteBuffer::default(),
             encoded_in_poll: None,
+            pacer: Pacer::default(),
             is_finished: false,
             final_error: None,
             is_reconnect_advised: false,
@@ -143,8 +145,9 @@ impl ReadSession {
                 let output = ready!(job.output.as_mut().poll(cx));
                 self.finish_job(output);
             } else {
+                ready!(self.pacer.poll_gate());
                 if self.encoded_in_poll == Some(poll_started_at()) {
-                    ready!(poll_pace(cx));
+                    ready!(self.pacer.poll(cx));
                 }
                 let step = ready!(self.cursor.poll_step(self.buffer.len() == 0, cx));
                 self.encoded_in_poll = Some(poll_started_at());

@@ -14,9 +14,9 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use node::connection::h2_flood_guard::FrameMeter;
-use node::connection::send_fairness::{LimitedWrite, SendQuota, limit_write};
 use node::connection::timeouts::{ClientConnection, ConnectionGuard, ConnectionMonitor};
 use node::shutdown_phase::ShutdownPhase;
+use node::time_slice::{LimitedWrite, SendPacer, limit_write};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 
@@ -40,8 +40,7 @@ pub(crate) struct MonitoredSocket<S> {
     linger: Option<Pin<Box<Sleep>>>,
     /// Deadline of a read pause. The pause ends earlier if buffered data is consumed.
     pause: Option<Pin<Box<Sleep>>>,
-    /// Allowance for large writes.
-    send_quota: SendQuota,
+    send_pacer: SendPacer,
 }
 
 /// The protocol that the client uses.
@@ -68,7 +67,7 @@ impl<S> MonitoredSocket<S> {
             replacement_bytes_sent: 0,
             linger: None,
             pause: None,
-            send_quota: SendQuota::default(),
+            send_pacer: SendPacer::default(),
         }
     }
 
@@ -131,8 +130,8 @@ impl<S> MonitoredSocket<S> {
 
     /// Polls for permission to write `bytes`, and returns the permitted number. Waiting for a turn counts as a blocked
     /// write.
-    fn poll_send_quota(&mut self, bytes: usize, cx: &mut Context<'_>) -> Poll<usize> {
-        let polled = self.send_quota.poll(&self.monitor.send_scheduler, bytes, cx);
+    fn poll_send_pacer(&mut self, bytes: usize, cx: &Context<'_>) -> Poll<usize> {
+        let polled = self.send_pacer.poll(bytes, cx);
         if polled.is_pending() {
             self.record_write_state(&polled);
         }
@@ -222,6 +221,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for MonitoredSocket<S> {
         let polled = Pin::new(&mut (&mut self.stream).take(bytes_max)).poll_read(cx, buf);
         if buf.filled().len() > before {
             self.record_read(&buf.filled()[before..])?;
+        } else if polled.is_ready() {
+            self.connection.caller.allows_cancellation.set(false);
         }
         if polled.is_pending() && self.monitor.phase() == ShutdownPhase::Closing && self.connection.is_idle_h1() {
             return self.poll_send_draining(cx);
@@ -232,14 +233,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for MonitoredSocket<S> {
 
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for MonitoredSocket<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<std::io::Result<usize>> {
-        let bytes = ready!(self.poll_send_quota(buf.len(), cx));
+        let bytes = ready!(self.poll_send_pacer(buf.len(), cx));
         let polled = match self.replacement_for(buf) {
             None => Pin::new(&mut self.stream).poll_write(cx, &buf[..bytes]),
             Some(response) => self.poll_send_replacement(cx, response).map_ok(|()| buf.len()),
         };
         if let Poll::Ready(Ok(sent)) = polled {
             self.is_mid_write = sent < buf.len();
-            self.send_quota.consume(sent);
+            self.send_pacer.consume(sent);
         }
         self.record_sent(&polled, std::iter::once(buf));
         polled
@@ -251,7 +252,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for MonitoredSocket<S> {
         bufs: &[std::io::IoSlice<'_>],
     ) -> Poll<std::io::Result<usize>> {
         let bytes = bufs.iter().map(|buf| buf.len()).sum();
-        let allowed_bytes = ready!(self.poll_send_quota(bytes, cx));
+        let allowed_bytes = ready!(self.poll_send_pacer(bytes, cx));
         let first = bufs.first().map_or(&[][..], |buf| buf);
         let polled = match (self.replacement_for(first), limit_write(bufs, allowed_bytes)) {
             (Some(response), _) => self.poll_send_replacement(cx, response).map_ok(|()| first.len()),
@@ -260,7 +261,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for MonitoredSocket<S> {
         };
         if let Poll::Ready(Ok(sent)) = polled {
             self.is_mid_write = sent < bytes;
-            self.send_quota.consume(sent);
+            self.send_pacer.consume(sent);
         }
         self.record_sent(&polled, bufs.iter().map(|buf| &**buf));
         polled
@@ -277,7 +278,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for MonitoredSocket<S> {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
-        self.send_quota.cancel_wait();
         if self.linger.is_none() {
             ready!(Pin::new(&mut self.stream).poll_shutdown(cx))?;
         }

@@ -33,7 +33,7 @@ use node::auth::Access;
 use node::memory::{BATCH_BYTES_MAX, Charge, MemoryCategory, MemoryWaiter};
 use node::offload::{JobQueue, offload};
 use node::shutdown_phase::ShutdownPhase;
-use node::time_slice::poll_pace;
+use node::time_slice::Pacer;
 use node::usage::Meter;
 use node::worker::Worker;
 use tokio::time::{Instant, Sleep};
@@ -65,6 +65,7 @@ pub(super) struct Driver {
     encoding: Option<LocalBoxFuture<'static, Result<(), Failure>>>,
     lanes: [LaneReads; 2],
     memory_waiter: MemoryWaiter,
+    pacer: Pacer,
     /// The size of the last reply in bytes, which predicts that of the next.
     last_reply_bytes: usize,
     /// Fires at `timer_at_us`, which is not after the next tick or deadline.
@@ -108,6 +109,7 @@ impl Driver {
             encoding: None,
             lanes: Default::default(),
             memory_waiter: MemoryWaiter::with_delayed_eviction(),
+            pacer: Pacer::default(),
             last_reply_bytes: 0,
             timer: Box::pin(tokio::time::sleep(Duration::ZERO)),
             timer_at_us: u64::MAX,
@@ -233,13 +235,16 @@ impl Driver {
         while let Poll::Ready(Some((id, reply))) = self.requests.poll_next_unpin(cx) {
             self.subscription.on_reply(now_us, id, reply);
         }
+        if self.pacer.poll_gate().is_pending() {
+            return Ok(true);
+        }
         let mut reads_count = 0;
         while self.poll_encoding(cx)?.is_ready()
             && let Poll::Ready(Some(completed)) = self.reads.poll_next_unpin(cx)
         {
             self.finish_read(now_us, completed)?;
             reads_count += 1;
-            if reads_count > 1 && poll_pace(cx).is_pending() {
+            if reads_count > 1 && self.pacer.poll(cx).is_pending() {
                 return Ok(true);
             }
         }

@@ -128,8 +128,20 @@ const TRAFFIC: &[ShardMetric] = &[
     metric(
         "millrace_shard_deferred_requests",
         Gauge,
-        "Requests waiting for space in the extent that is being filled.",
+        "Writes that are waiting to be staged, because the shard is congested or its open extent is full.",
         |s| s.deferred_count,
+    ),
+    metric(
+        "millrace_shard_queued_appends_total",
+        Counter,
+        "Appends that had to wait before they were staged, because the shard was congested.",
+        |s| s.queued_appends_total,
+    ),
+    metric(
+        "millrace_shard_shed_appends_total",
+        Counter,
+        "Appends refused without effect, because their call was cancelled or their deadline could not be met.",
+        |s| s.shed_appends_total,
     ),
     metric(
         "millrace_shard_rejected_full_total",

@@ -135,7 +135,12 @@ impl Cluster {
         if artifact == Artifact::Checkpoint { self.check_required(node, "stores a checkpoint", level) } else { Ok(()) }
     }
 
-    fn check_required(&self, node: usize, action: &str, level: FeatureLevel) -> Result<(), ScenarioViolation> {
+    pub(in crate::cluster) fn check_required(
+        &self,
+        node: usize,
+        action: &str,
+        level: FeatureLevel,
+    ) -> Result<(), ScenarioViolation> {
         let required = self.nodes[node].directory.level.required;
         if required < level {
             return Err(violation!(

@@ -245,6 +245,7 @@ impl Dispatcher {
             .into_iter()
             .filter_map(StagedOp::into_requester)
             .for_each(|to| step.effects.reply(to, not_leader_reply()));
+        self.deferred.extend(self.waiting.take_group(step.groups[slot].id));
         self.redirect_deferred(step);
     }
 

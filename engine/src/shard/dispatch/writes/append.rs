@@ -64,7 +64,7 @@ impl Dispatcher {
             }
             found = Some(stream_ref);
         }
-        let Append { target, batch, match_seq_num, fencing_token, create, session: _, origin, writer } = append;
+        let Append { target, batch, match_seq_num, fencing_token, create, origin, writer, .. } = append;
         if let Err(full) = self.check_space(step, target.group, step.groups.write_purpose(step.cx, &target, &batch)) {
             // A stream on a storage-class shard needs no space here, so prefer the redirect.
             return Err(step

@@ -34,7 +34,8 @@ impl Dispatcher {
         if step.cx.config.class_group().is_none() {
             self.timer.note_durable(step.now);
         }
-        self.retry_deferred(step);
+        // The extent is sealed at the end of the burst, so that it also takes the rest of the burst.
+        self.stage_deferred(step);
     }
 
     /// Applies durable extents and serves the readers that they wake, within the step's budget. The rest is handled in

@@ -3,7 +3,10 @@
 //!
 //! See docs/contributors/design/replication.md#raft-on-the-shared-log.
 
+use smallvec::SmallVec;
+
 use crate::shard::Dispatcher;
+use crate::shard::congestion::SentEntry;
 use crate::shard::groups::step::Step;
 
 impl Dispatcher {
@@ -39,13 +42,23 @@ impl Dispatcher {
         let Some(lsn) = step.log.allocate_lsn() else { return false };
         step.cx.work.add(step.groups.len() as u64);
         let (parts, mut persists) = step.log.take_staged();
+        let mut sent = SmallVec::<SentEntry, 8>::new();
         for part in &parts {
             let replica = &mut step.groups[part.slot].replica;
             let frames = part.frames;
             let proposed =
                 if frames.is_configuration { replica.propose_configuration(frames) } else { replica.propose(frames) };
             proposed.expect("only a leader stages");
+            if part.load.count > 0 {
+                sent.push(SentEntry {
+                    slot: part.slot,
+                    term: replica.term(),
+                    index: replica.last_index(),
+                    load: part.load,
+                });
+            }
         }
+        self.window.on_sealed(step.now.mono_us, &sent);
 
         let proposed = step.groups.write_raft_frames(
             step.log,

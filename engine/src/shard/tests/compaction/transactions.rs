@@ -35,6 +35,7 @@ impl Writer {
             leader_epoch: 1,
             guard,
             follows_unacknowledged: false,
+            connection: 0,
         };
         appended(rig.request(Op::Produce(Box::new(produce)))).start.seq_num
     }

@@ -36,7 +36,8 @@ pub(crate) struct CallContext {
 pub(super) struct EntryLabel {
     pub(super) id: u64,
     metrics_row: usize,
-    started_us: u64,
+    /// The time at which its message was received.
+    pub(super) received_us: u64,
 }
 
 impl CallContext {
@@ -81,28 +82,33 @@ impl CallContext {
         self.connection.budget_client_for(access, basin.map(|basin| basin.id))
     }
 
-    pub(super) fn label(&self, entry: &Entry) -> EntryLabel {
+    pub(super) fn label(entry: &Entry, received_us: u64) -> EntryLabel {
         let is_locate = entry.request.as_ref().is_ok_and(|it| matches!(it.operation, EntryOperation::Locate(_)));
         let metrics_row = if is_locate { TAIL_ROW } else { APPEND_ROW };
-        EntryLabel { id: entry.id, metrics_row, started_us: self.worker.services.shard_client.now_us() }
+        EntryLabel { id: entry.id, metrics_row, received_us }
     }
 
     /// Counts an entry like a single request that has ended with this HTTP status.
     pub(super) fn record_request(&self, label: EntryLabel, status: u16) {
-        let elapsed_us = self.worker.services.shard_client.now_us().saturating_sub(label.started_us);
+        let elapsed_us = self.worker.services.shard_client.now_us().saturating_sub(label.received_us);
         self.worker.metrics.record_request(label.metrics_row, status, elapsed_us);
     }
 
-    /// Executes an entry whose request `charge` covers.
+    pub(super) const fn single<'a>(&'a self, access: &'a Access) -> SingleRequest<'a> {
+        SingleRequest { worker: &self.worker, connection: &self.connection, access, headers: &self.headers }
+    }
+
+    /// Executes an entry that has options of its own, is slow to decode, or is a Locate. `charge` covers its request.
     pub(super) async fn execute(
         &self,
         request: EntryRequest,
         access: &Access,
+        deadline_us: Option<u64>,
         refresh: &MetadataRefresh,
         charge: &mut Charge,
     ) -> Result<EntryOutput, EntryError> {
         let headers = self.headers_of(&request)?;
-        let single = SingleRequest { worker: &self.worker, connection: &self.connection, access, headers: &headers };
+        let single = SingleRequest { headers: &headers, ..self.single(access) };
         let EntryRequest { destination, operation, .. } = request;
         let is_started_append = matches!(operation, EntryOperation::Append(_));
         let result = match operation {
@@ -110,7 +116,7 @@ impl CallContext {
                 let queue = JobQueue::Requests(access.holder());
                 let input = offload_if(is_slow_to_decode(&append), queue, move || append.decode(destination)).await?;
                 charge.resize(charge.bytes() + size_of_val(input.batch.records()));
-                single.append(input, refresh).await.map(EntryOutput::Ack)
+                single.append(input, deadline_us, refresh).await.map(EntryOutput::Ack)
             }
             EntryOperation::Locate(intent) => {
                 let request = v1::LocateRequest { basin: destination.basin, stream: destination.stream, intent };
@@ -118,10 +124,7 @@ impl CallContext {
                 Box::pin(single.locate(request, is_routed, refresh)).await.map(EntryOutput::Location)
             }
         };
-        result.map_err(|mut error| {
-            access.strip_prefix_from_error(&mut error);
-            EntryError { error, is_started_append }
-        })
+        result.map_err(|error| entry_error(error, access, is_started_append))
     }
 
     /// Returns the headers that the entry would have as a single request.
@@ -137,6 +140,11 @@ impl CallContext {
     }
 }
 
+pub(super) fn entry_error(mut error: ApiError, access: &Access, is_started_append: bool) -> EntryError {
+    access.strip_prefix_from_error(&mut error);
+    EntryError { error, is_started_append }
+}
+
 fn header_value(field: &str, text: &str) -> Result<HeaderValue, ApiError> {
     // JSON may have line breaks, but a header may not.
     let line = (text.len() <= CONTROL_BYTES_MAX).then(|| text.replace(['\r', '\n'], " "));
@@ -144,7 +152,7 @@ fn header_value(field: &str, text: &str) -> Result<HeaderValue, ApiError> {
         .ok_or_else(|| ApiError::new(Code::BadHeader, format!("`{field}` is too long, or has a control character")))
 }
 
-fn is_slow_to_decode(append: &EncodedAppend) -> bool {
+pub(super) fn is_slow_to_decode(append: &EncodedAppend) -> bool {
     match append {
         EncodedAppend::Proto(message) => proto::has_many_fields(message),
         EncodedAppend::Json(text, _) => text.len() > INLINE_JSON_BYTES_MAX,
