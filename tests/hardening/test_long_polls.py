@@ -195,6 +195,19 @@ def test_a_report_of_the_admin_api_is_encoded_on_a_helper_thread(server, stream,
 def test_polls_are_counted_and_named_by_their_request(server, stream):
     append_plain(stream, b"x")
     raw_grpc.call(stream.target, RECORDS + "CheckTail", raw_grpc.framed(b""))
-    names = ['task="connection" request=append ', 'task="HTTP/2 stream" request=tail ', 'task="shard reply pump"']
+    names = ['task="connection" request=append ', 'task="HTTP/2 stream" request=tail ', 'task="shard"']
     wait_until(lambda: all(name in server.log() for name in names), "the polls are logged")
     assert server.metric("millrace_worker_poll_seconds_count") > 0
+
+
+def test_a_reader_that_does_not_read_causes_no_polls(server, stream):
+    for _ in range(30):
+        append_plain(stream, LARGE)
+    counts = []
+
+    def is_quiet():
+        counts.append(server.metric("millrace_worker_poll_seconds_count"))
+        return len(counts) > 2 and counts[-1] - counts[-2] < 100
+
+    with raw_http.Events.open(stream, seq_num=0):
+        wait_until(is_quiet, "the worker sleeps", seconds=10, interval=0.3)

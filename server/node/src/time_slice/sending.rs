@@ -33,16 +33,16 @@ impl SendPacer {
             }
             self.ticket = None;
             self.allowed_bytes = SLICE_BYTES;
-            return Poll::Ready(bytes.min(SLICE_BYTES));
-        }
-        if is_new_poll {
+        } else if is_new_poll {
             self.allowed_bytes = FREE_BYTES;
         }
-        if bytes > self.allowed_bytes {
+        // A slice remains unused if the socket is full. Another ticket would then wake the task again and again.
+        let has_whole_slice = self.allowed_bytes == SLICE_BYTES;
+        if bytes > self.allowed_bytes && !has_whole_slice {
             self.ticket = Some(Ticket::take(cx));
             return Poll::Pending;
         }
-        Poll::Ready(bytes)
+        Poll::Ready(bytes.min(self.allowed_bytes))
     }
 
     /// Records that `bytes` were written.
@@ -99,6 +99,17 @@ mod tests {
         })
         .await;
         assert_eq!(poll_fn(|cx| pacer.poll(1 << 20, cx)).await, SLICE_BYTES);
+    }
+
+    #[tokio::test(flavor = "local")]
+    async fn a_write_to_a_full_socket_keeps_its_slice() {
+        let mut pacer = SendPacer::default();
+        poll_fn(|cx| {
+            let allowed_bytes = std::task::ready!(pacer.poll(1 << 20, cx));
+            assert_eq!(pacer.poll(1 << 20, cx), Poll::Ready(allowed_bytes));
+            Poll::Ready(())
+        })
+        .await;
     }
 
     #[test]
