@@ -82,11 +82,9 @@ impl Pump {
         if waiters.borrow().is_empty() {
             return;
         }
-        if self.queue_retry.is_elapsed() {
-            self.queue_retry.as_mut().reset(Instant::now() + QUEUE_RETRY_INTERVAL);
-        }
         if self.queue_retry.as_mut().poll(cx).is_ready() {
             waiters.take().into_iter().for_each(Waker::wake);
+            self.queue_retry.as_mut().reset(Instant::now() + QUEUE_RETRY_INTERVAL);
         }
     }
 }
