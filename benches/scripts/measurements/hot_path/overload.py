@@ -11,7 +11,7 @@ the capacity of the binary. The flood is then an open loop at twice that rate, t
 
 Results:
   offered        the calls of `Append` that the flood really made. It skips an append while 16,384 are in flight, so
-                 under backpressure this rate falls to that of the acknowledgements. It also shares the servers' CPUs
+                 under backpressure this rate falls to that of the acknowledgements.
   timely         the acknowledgements that arrived within the deadline, if there is one
   unwanted       the share of the stored appends whose caller got an error. It is computed from the streams' tails
   other client   a second process, which sends 100 appends per second to 100 streams of its own
@@ -20,6 +20,9 @@ Results:
                  result above 1 means that the node caught up only after the flood
   uploads        the bytes uploaded during the flood, and the largest millrace_shard_tier_lag_seconds at its end.
                  The nodes have `--tier-flush 10s`, and a new leader adds what its predecessor may not have uploaded
+
+In the first two parts, the nodes get one half of the CPUs and the clients the other, so that the flood cannot take the
+servers' time. The last part shares all CPUs, and finds its own capacity.
 
 Both latencies start when the append was due, so the reader keeps up if they are alike. Each run starts new servers with
 the default settings, and waits until they have spread their leaders and zeroed their first segments. Each load has a
@@ -61,18 +64,19 @@ def main(arguments: list[str]) -> None:
 def measure(settings: common.Settings, version: Version) -> Iterator[tuple[str, float]]:
     with new_testbed(settings, version, 3) as testbed:
         testbed.wait_until_quiet()
-        capacity = measure_capacity(testbed)
-        yield "Capacity, appends per second", capacity
-        for part in DEADLINES_MS:
-            if part in settings.only:
-                for name, value in measure_flood(testbed, part, capacity).items():
-                    yield f"{part.capitalize()}: {name}", value
+        with testbed.separate_cpus():
+            capacity = measure_capacity(testbed)
+            yield "Capacity, appends per second", capacity
+            for part in DEADLINES_MS:
+                if part in settings.only:
+                    for name, value in measure_flood(testbed, part, capacity).items():
+                        yield f"{part.capitalize()}: {name}", value
     if "background" in settings.only:
         with common.new_folder(settings.dir) as folder:
             tier_options = ["--tier", f"file:{folder / 'bucket'}", "--tier-flush", TIER_FLUSH]
             with new_testbed(settings, version, 3, serve_options=tier_options) as testbed:
                 testbed.wait_until_quiet()
-                for name, value in measure_background(testbed, capacity).items():
+                for name, value in measure_background(testbed, measure_capacity(testbed)).items():
                     yield f"Background: {name}", value
 
 

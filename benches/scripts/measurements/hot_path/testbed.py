@@ -2,6 +2,7 @@
 
 import contextlib
 import dataclasses
+import os
 import pathlib
 import subprocess
 import tempfile
@@ -87,6 +88,21 @@ class Testbed:
         if len(self.nodes) > 1:
             common.wait_until_leaders_are_spread(*self.nodes)
         common.wait_until_prepared(*self.nodes)
+
+    @contextlib.contextmanager
+    def separate_cpus(self) -> Iterator[None]:
+        """Moves the nodes to one half of the CPUs, and starts the loads of this block on the other half."""
+        cpus = sorted(os.sched_getaffinity(0))
+        half = len(cpus) // 2
+        for node in self.nodes:
+            for thread in pathlib.Path(f"/proc/{node.pid}/task").iterdir():
+                with contextlib.suppress(ProcessLookupError):
+                    os.sched_setaffinity(int(thread.name), cpus[:half] or cpus)
+        os.sched_setaffinity(0, cpus[half:])
+        try:
+            yield
+        finally:
+            os.sched_setaffinity(0, cpus)
 
     def read_metrics(self) -> Metrics:
         """Makes only one request to each node, because a request adds to the counts."""
