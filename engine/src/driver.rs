@@ -78,7 +78,7 @@ pub use journal::{ClassShardError, CommitCallback, CreateDir, CreateJournal, Fil
 pub use leaders::Leaders;
 pub use level_store::LevelStore;
 pub use node::{Node, SelectedDriver, choose_driver};
-pub use scheduling::{deprioritize_thread, prioritize_thread};
+pub use scheduling::deprioritize_thread;
 pub use snapshot_events::{SnapshotEvent, SnapshotEvents};
 pub use start_error::StartError;
 pub use startup_report::{DriverKind, MemoryBudget, NodeReport, name_records, pluralize};

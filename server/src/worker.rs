@@ -16,7 +16,7 @@ use std::time::{Duration, SystemTime};
 
 use admin::AdminState;
 use cluster::WorkerClusterContext;
-use engine::driver::{Affinity, HostedShard, WorkerPort, deprioritize_thread, prioritize_thread};
+use engine::driver::{Affinity, HostedShard, WorkerPort, deprioritize_thread};
 use kafka::context::KafkaWorker;
 use model::{NodeId, Pool};
 use node::auth::Authenticator;
@@ -160,7 +160,6 @@ async fn serve(
         |shard: HostedShard| InlineShard::new(shard.start().map_err(|error| std::io::Error::other(error.to_string()))?);
     let shards = shards.into_iter().map(start).collect::<Result<_, _>>()?;
     let index = port.worker();
-    prioritize_thread();
     if let Some(affinity) = affinity {
         affinity.pin(index.into());
     }

@@ -348,6 +348,8 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
             self.profiler.step(&mut self.machine, now, event, &mut self.effects);
         }
         self.execute_effects();
+        // The loop may be about to sleep.
+        self.device.submit();
     }
 
     /// Publishes the statistics. The allowance is renewed at the same pace.

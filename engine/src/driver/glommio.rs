@@ -70,7 +70,6 @@ pub(super) fn run<M: StateMachine>(
     context: &ShardContext,
     doorbell: OwnedFd,
 ) {
-    super::prioritize_thread();
     executor.run(async {
         let fd = PollableFd::new(doorbell).expect("this runs on an executor");
         let mut state = PollState::new();

@@ -236,7 +236,6 @@ impl WorkerPort {
     /// # Panics
     ///
     /// If the shard does not exist.
-    #[expect(clippy::result_large_err, reason = "the message is returned by value, so that a retry needs no copy")]
     pub fn deliver(&self, shard: ShardId, from: NodeId, envelope: GroupEnvelope) -> Result<(), GroupEnvelope> {
         let inbox = &self.lanes[usize::from(shard.0)].shard;
         if inbox.is_closed() {

@@ -419,7 +419,6 @@ impl ShardClient {
     ///
     /// # Errors
     /// Returns the message if the shard's queue for peer messages is full.
-    #[expect(clippy::result_large_err, reason = "the message is returned by value, so that a retry needs no copy")]
     pub fn deliver(&self, shard: ShardId, from: NodeId, envelope: GroupEnvelope) -> Result<(), GroupEnvelope> {
         self.0.port.borrow().deliver(shard, from, envelope)
     }

@@ -34,7 +34,10 @@ pub(crate) async fn run(mut shards: Vec<InlineShard>, mut pump: Pump) {
         shards.iter_mut().for_each(|inline| inline.run_bursts(&pump));
         let has_background = shards.iter().any(|inline| inline.shard.has_background());
         // The shards come first, because preparing to sleep can emit effects.
-        let are_shards_idle = shards.iter_mut().fold(true, |are_idle, inline| inline.prepare_sleep(cx) && are_idle);
+        let mut are_shards_idle = true;
+        for inline in &mut shards {
+            are_shards_idle &= inline.prepare_sleep(cx);
+        }
         let is_pump_idle = pump.end_turn(cx);
         if has_background {
             // The runtime runs the other tasks and polls for I/O before it resumes this one.

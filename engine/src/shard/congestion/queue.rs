@@ -39,6 +39,7 @@ pub(crate) struct FairQueue {
 struct FlowQueue {
     /// No group is empty.
     groups: VecDeque<GroupQueue>,
+    cost: u64,
     /// The cost by which the flow has exceeded its earlier turns, because an append cannot be divided.
     debt: u64,
     /// True if the first group has given some of its requests in this turn.
@@ -82,6 +83,11 @@ impl FairQueue {
         self.cost
     }
 
+    /// Returns the cost of the waiting appends of one flow.
+    pub(crate) fn cost_of(&self, flow: Flow) -> u64 {
+        self.flows.get(&flow).map_or(0, |queue| queue.cost)
+    }
+
     /// Returns the group of a flow that has waiting requests. A session has only one.
     pub(crate) fn group_of(&self, flow: Flow) -> Option<GroupId> {
         Some(self.flows.get(&flow)?.groups.back()?.group)
@@ -98,7 +104,6 @@ impl FairQueue {
     }
 
     pub(crate) fn push(&mut self, flow: Flow, group: GroupId, request: Request) {
-        self.cost += load_of(&request).cost;
         let queue = match self.flows.entry(flow) {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => {
@@ -106,6 +111,9 @@ impl FairQueue {
                 entry.insert(FlowQueue::default())
             }
         };
+        let cost = load_of(&request).cost;
+        self.cost += cost;
+        queue.cost += cost;
         // A message is sorted by group, so the last one is the most likely.
         match queue.groups.iter_mut().rfind(|waiting| waiting.group == group) {
             Some(waiting) => {
@@ -134,6 +142,7 @@ impl FairQueue {
             {
                 let load = load_of(&request);
                 self.cost -= load.cost;
+                queue.cost -= load.cost;
                 requests_count += 1;
                 if take(request) {
                     taken = taken + load;
@@ -155,7 +164,9 @@ impl FairQueue {
         let Some(waiting) = queue.groups.iter_mut().find(|waiting| waiting.group == group) else { return false };
         let position = waiting.requests.iter().position(|request| request.reply_to == to);
         let Some(request) = position.and_then(|position| waiting.requests.remove(position)) else { return false };
-        self.cost -= load_of(&request).cost;
+        let cost = load_of(&request).cost;
+        self.cost -= cost;
+        queue.cost -= cost;
         queue.groups.retain(|waiting| !waiting.requests.is_empty());
         if queue.groups.is_empty() {
             self.flows.remove(&flow);
@@ -168,13 +179,16 @@ impl FairQueue {
     pub(crate) fn take_group(&mut self, group: GroupId) -> Vec<Request> {
         let mut taken = Vec::new();
         self.flows.retain(|_, queue| {
-            if let Some(position) = queue.groups.iter().position(|waiting| waiting.group == group) {
-                taken.extend(queue.groups.remove(position).into_iter().flat_map(|waiting| waiting.requests));
+            let position = queue.groups.iter().position(|waiting| waiting.group == group);
+            if let Some(waiting) = position.and_then(|position| queue.groups.remove(position)) {
+                let cost: u64 = waiting.requests.iter().map(|request| load_of(request).cost).sum();
+                self.cost -= cost;
+                queue.cost -= cost;
+                taken.extend(waiting.requests);
             }
             !queue.groups.is_empty()
         });
         self.turns.retain(|flow| self.flows.contains_key(flow));
-        self.cost -= taken.iter().map(|request| load_of(request).cost).sum::<u64>();
         taken
     }
 }

@@ -97,6 +97,11 @@ impl AppendWindow {
         self.usual_us
     }
 
+    /// Returns the time in which appends of this cost pass the window, in microseconds.
+    pub(crate) fn time_to_pass_us(&self, cost: u64) -> u64 {
+        cost.saturating_mul(self.target_us()) / self.limit
+    }
+
     /// Returns the time at which the window may open even if nothing commits.
     pub(crate) const fn overdue_at_us(&self) -> Option<u64> {
         self.overdue_at_us
@@ -142,8 +147,7 @@ impl AppendWindow {
     fn record_commit(&mut self, commit_us: u64, uncommitted: Load) {
         // If even the smallest limit misses the target, the queue is not the cause. A disk may have become slower.
         let is_smallest_limit = self.limit == LIMIT_MIN && uncommitted.cost <= 2 * LIMIT_MIN;
-        let is_shortest = self.base_samples_us.iter().all(|&sample_us| commit_us <= sample_us);
-        if uncommitted.count <= ALWAYS_COUNT || is_smallest_limit || is_shortest {
+        if uncommitted.count <= ALWAYS_COUNT || is_smallest_limit || commit_us <= self.base_us() {
             self.base_samples_us.push_back(commit_us);
             if self.base_samples_us.len() > BASE_SAMPLES_COUNT {
                 self.base_samples_us.pop_front();
@@ -181,6 +185,7 @@ impl AppendWindow {
         }
     }
 
+    /// Returns the base time. It is 0 without a sample, because the first commits may already include a long queue.
     fn base_us(&self) -> u64 {
         self.base_samples_us.iter().copied().min().unwrap_or(0)
     }

@@ -90,6 +90,18 @@ fn an_append_is_refused_if_its_deadline_passes_while_it_waits() {
 }
 
 #[test]
+fn an_append_is_refused_at_once_if_its_own_connection_has_queued_too_much_for_its_deadline() {
+    let mut rig = congested();
+    for _ in 0..2000 {
+        rig.send(Op::Append(from(1, None)));
+    }
+    let heavy = rig.send(Op::Append(from(1, Some(10_000))));
+    let light: Vec<_> = (0..10).map(|_| rig.send(Op::Append(from(2, Some(10_000))))).collect();
+    assert!(is_refused(&rig, heavy));
+    assert!(!light.into_iter().any(|token| is_refused(&rig, token)));
+}
+
+#[test]
 fn the_end_of_a_session_follows_its_waiting_appends() {
     let mut rig = congested();
     let session = SessionId { worker: 0, number: 1 };

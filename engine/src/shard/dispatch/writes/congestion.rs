@@ -26,6 +26,14 @@ impl Dispatcher {
         if self.deferred.is_empty() && self.waiting.try_bypass(flow) {
             return Some(request);
         }
+        // An early refusal costs less, and reaches the caller in time. Its margin is larger, because other flows add to
+        // the wait.
+        let wait_us = self.window.time_to_pass_us(self.waiting.cost_of(flow));
+        let usual_us = self.window.usual_commit_us();
+        if !has_time_for(step.now.mono_us + wait_us, &request, |timeout_us| margin_us(usual_us, timeout_us) * 3 / 2) {
+            refuse(step, request.reply_to);
+            return None;
+        }
         step.cx.stats.queued_appends_total += 1;
         self.window.note_queued(step.now.mono_us);
         self.waiting.push(flow, group, request);
@@ -39,13 +47,10 @@ impl Dispatcher {
             return;
         }
         let room = self.window_room(step);
-        // Under an overload, most appends leave the queue at the last moment that the margin allows. It must therefore
-        // cover a slow commit and the way to the client, and not only a usual commit.
         let usual_us = self.window.usual_commit_us();
-        let margin_us = |timeout_us: u64| (MARGIN_COMMITS * usual_us).min(timeout_us / 2).max(usual_us);
         let mut waiting = std::mem::take(&mut self.waiting);
         waiting.take_batch(room, |request| {
-            let is_in_time = has_time_for(step.now.mono_us, &request, margin_us);
+            let is_in_time = has_time_for(step.now.mono_us, &request, |timeout_us| margin_us(usual_us, timeout_us));
             if is_in_time {
                 self.on_admitted_request(step, request);
             } else {
@@ -80,7 +85,9 @@ impl Dispatcher {
     }
 
     fn can_stage_waiting(&self, step: &Step<'_>) -> bool {
-        !self.waiting.is_empty() && self.deferred.is_empty() && self.window_room(step) != Load::default()
+        // Other writes may keep the extents full for long, so one batch may wait for space among them.
+        let has_deferred_append = || self.deferred.iter().any(|request| Flow::of(request).is_some());
+        !self.waiting.is_empty() && !has_deferred_append() && self.window_room(step) != Load::default()
     }
 
     fn window_room(&self, step: &Step<'_>) -> Load {
@@ -95,6 +102,14 @@ pub(crate) fn has_time_for(now_us: u64, request: &Request, margin_us: impl FnOnc
     let Some(timeout_us) = append.caller.timeout_us.filter(|_| append.session.is_none()) else { return true };
     let timeout_us = u64::from(timeout_us.get());
     now_us + margin_us(timeout_us) <= request.arrived_us + timeout_us
+}
+
+/// Returns the part of a caller's timeout that must remain when its append is staged.
+///
+/// Under an overload, most appends leave the queue at the last moment that the margin allows. It must therefore cover a
+/// slow commit and the way to the client, and not only a usual commit.
+fn margin_us(usual_commit_us: u64, timeout_us: u64) -> u64 {
+    (MARGIN_COMMITS * usual_commit_us).min(timeout_us / 2).max(usual_commit_us)
 }
 
 /// Refuses an append that nobody would wait for.
