@@ -170,6 +170,8 @@ pub(crate) struct Timer {
     armed_us: Option<u64>,
     /// The earliest deadline of the work that visits all groups. An idle extent and the window need no such visit.
     work_at_us: Option<u64>,
+    /// The time at which waiting appends need another burst. Only `BurstEnd` stages them, so only it sets this time.
+    window_at_us: Option<u64>,
     /// The time at which to write an idle extent, unless another extent is written first.
     idle_at_us: Option<u64>,
     /// The search for due streams continues with the first group from this ID on, in round-robin order.

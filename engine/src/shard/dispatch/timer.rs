@@ -48,6 +48,7 @@ impl Dispatcher {
     pub(super) fn on_timer(&mut self, step: &mut Step<'_>) {
         let is_work_due = self.timer.is_work_due(step.now);
         self.timer.armed_us = None;
+        self.timer.window_at_us = None;
         if is_work_due {
             self.timer.work_at_us = None;
             self.do_timed_work(step);
@@ -268,7 +269,7 @@ impl Dispatcher {
             self.replicator.next_tick_us(step.cx),
             self.replicator.next_health_poll_us(&step.cx.config),
         ]);
-        let Some(at_us) = earliest(&[self.timer.work_at_us, idle_at_us, self.next_window_us(step)]) else { return };
+        let Some(at_us) = earliest(&[self.timer.work_at_us, idle_at_us, self.timer.window_at_us]) else { return };
         // Deadlines are rounded, so a timer that fires slightly late is not reset.
         if self.timer.armed_us.is_none_or(|armed| at_us + SLACK_US < armed) {
             self.timer.armed_us = Some(at_us);

@@ -62,13 +62,14 @@ impl Dispatcher {
         self.waiting = waiting;
     }
 
-    /// Decides whether the appends of the next burst may be staged as they arrive.
+    /// Decides whether the appends of the next burst may be staged as they arrive, and when that burst must run.
     pub(crate) fn update_window_state(&mut self, step: &Step<'_>) {
         self.is_window_open = self.window_room(step) != Load::default();
+        self.timer.window_at_us = self.next_window_us(step);
     }
 
     /// Returns the time at which waiting appends may be able to proceed without any other event.
-    pub(crate) fn next_window_us(&self, step: &Step<'_>) -> Option<u64> {
+    fn next_window_us(&self, step: &Step<'_>) -> Option<u64> {
         if self.can_stage_waiting(step) {
             return Some(step.now.mono_us);
         }
