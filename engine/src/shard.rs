@@ -64,7 +64,7 @@ pub use crate::shard::checkpoint::delta::apply::CATALOG_FORMAT;
 #[cfg(test)]
 pub(crate) use crate::shard::config::{CONTROL_BYTES_MAX, SWITCH_BYTES_MAX};
 pub use crate::shard::config::{EXTENT_BYTES_MIN, GROUPS_MAX, RecoveryError, Remedy, SEGMENT_BYTES_MIN, ShardConfig};
-use crate::shard::congestion::{AppendWindow, FairQueue};
+use crate::shard::congestion::{AppendWindow, FairQueue, LateFlows};
 use crate::shard::context::Context;
 pub use crate::shard::erasure::ErasureDeadline;
 use crate::shard::erasure::ErasureState;
@@ -130,6 +130,7 @@ struct Dispatcher {
     is_window_open: bool,
     /// The appends that wait for `window`. They follow the requests in `deferred` and `paused`.
     waiting: FairQueue,
+    late_flows: LateFlows,
     /// Requests waiting for space in the open extent, in arrival order. Bounded by the workers' limits on outstanding
     /// requests.
     deferred: VecDeque<Request>,

@@ -13,11 +13,13 @@
 //!                   +--> refused: cancelled, or too late for its deadline
 //! ```
 
+mod deadlines;
 mod queue;
 #[cfg(test)]
 mod tests;
 mod window;
 
+pub(crate) use self::deadlines::{Deadline, LateFlows};
 pub(crate) use self::queue::{FairQueue, Flow};
 pub(crate) use self::window::{AppendWindow, EntryState, SentEntry};
 

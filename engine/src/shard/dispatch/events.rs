@@ -6,10 +6,11 @@ use model::{Feature, Unavailable};
 
 use crate::event::{ClassRequest, Effect, Effects, Event, LeaseRequest, Now, Op, Reply, ReplyTo, Request};
 use crate::shard::config::CONTROL_BYTES_MAX;
+use crate::shard::congestion::Deadline;
 use crate::shard::dispatch::resources::restore::restore_bytes_max;
 use crate::shard::dispatch::resources::tokens::{Descendants, revocation_bytes_max};
 use crate::shard::dispatch::storage::compaction::compaction_bytes_max;
-use crate::shard::dispatch::writes::congestion::{has_time_for, refuse};
+use crate::shard::dispatch::writes::congestion::refuse;
 use crate::shard::groups::Groups;
 use crate::shard::groups::consumers::CONSUMER_CHANGE_BYTES_MAX;
 use crate::shard::groups::lookup::merge_lists;
@@ -273,7 +274,7 @@ impl Dispatcher {
     }
 
     fn serve(&mut self, step: &mut Step<'_>, request: Request) {
-        if !has_time_for(step.now.mono_us, &request, |_| 0) {
+        if Deadline::of(&request).is_some_and(|deadline| deadline.has_passed(step.now.mono_us)) {
             return refuse(step, request.reply_to);
         }
         // A probe checks leadership itself, and needs no ReadIndex round.

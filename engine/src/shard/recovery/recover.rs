@@ -19,7 +19,7 @@ use crate::log::{Geometry, Lsn, SegmentNo};
 use crate::shard::checkpoint::Checkpointer;
 use crate::shard::checkpoint::load::{LoadError, LoadedCheckpoint, load, replay_end};
 use crate::shard::config::{GROUPS_MAX, RecoveryError, ShardConfig, segment_header};
-use crate::shard::congestion::{AppendWindow, FairQueue};
+use crate::shard::congestion::{AppendWindow, FairQueue, LateFlows};
 use crate::shard::context::Context;
 use crate::shard::erasure::ErasureState;
 use crate::shard::groups::Groups;
@@ -341,6 +341,7 @@ impl Shard {
                 window: AppendWindow::default(),
                 is_window_open: true,
                 waiting: FairQueue::default(),
+                late_flows: LateFlows::default(),
                 full_windows: BTreeSet::new(),
                 poisoned: BTreeSet::new(),
                 changes: ReplicaChanges::default(),

@@ -102,6 +102,25 @@ fn an_append_is_refused_at_once_if_its_own_connection_has_queued_too_much_for_it
 }
 
 #[test]
+fn only_a_connection_that_has_recently_missed_a_deadline_has_a_short_queue() {
+    let mut rig = congested();
+    let is_next_refused = |rig: &mut Rig, connection, timeout_us| {
+        let token = rig.send(Op::Append(from(connection, Some(timeout_us))));
+        is_refused(rig, token)
+    };
+    for connection in [1, 2].repeat(2000) {
+        assert!(!is_next_refused(&mut rig, connection, 200_000));
+    }
+    assert!(is_next_refused(&mut rig, 1, 10_000));
+    assert!(is_next_refused(&mut rig, 1, 200_000));
+    assert!(!is_next_refused(&mut rig, 2, 200_000));
+    rig.now.mono_us += 4_500_000;
+    assert!(is_next_refused(&mut rig, 1, 200_000));
+    rig.now.mono_us += 1_000_000;
+    assert!(!is_next_refused(&mut rig, 1, 200_000));
+}
+
+#[test]
 fn the_end_of_a_session_follows_its_waiting_appends() {
     let mut rig = congested();
     let session = SessionId { worker: 0, number: 1 };

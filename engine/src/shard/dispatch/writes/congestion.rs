@@ -2,9 +2,9 @@
 
 use model::{GroupId, Unavailable};
 
-use crate::event::{Cancellation, HOME_NODE, Op, Reply, ReplyTo, Request};
+use crate::event::{Cancellation, HOME_NODE, Reply, ReplyTo, Request};
 use crate::shard::Dispatcher;
-use crate::shard::congestion::{EntryState, Flow, Load, SentEntry};
+use crate::shard::congestion::{Deadline, EntryState, Flow, Load, SentEntry};
 use crate::shard::groups::step::Step;
 
 impl Dispatcher {
@@ -26,12 +26,14 @@ impl Dispatcher {
         if self.deferred.is_empty() && self.waiting.try_bypass(flow) {
             return Some(request);
         }
-        // An early refusal costs less, and reaches the caller in time. Its margin is larger, because other flows add to
-        // the wait.
-        let wait_us = self.window.time_to_pass_us(self.waiting.cost_of(flow));
-        let usual_us = self.window.usual_commit_us();
-        if !has_time_for(step.now.mono_us + wait_us, &request, |timeout_us| margin_us(usual_us, timeout_us) * 3 / 2) {
-            refuse(step, request.reply_to);
+        // An early refusal costs less, and reaches the caller in time.
+        if let Some(deadline) = Deadline::of(&request)
+            && !self.late_flows.may_wait(step.now.mono_us, &self.window, flow, self.waiting.cost_of(flow), deadline)
+        {
+            // A retry with the same deadline would only add to the overload.
+            let remaining_ms =
+                u32::try_from(deadline.remaining_us(step.now.mono_us).div_ceil(1000)).unwrap_or(u32::MAX);
+            refuse_for(step, request.reply_to, remaining_ms.clamp(RETRY_AFTER_MS, RETRY_AFTER_MS_MAX));
             return None;
         }
         step.cx.stats.queued_appends_total += 1;
@@ -47,16 +49,17 @@ impl Dispatcher {
             return;
         }
         let room = self.window_room(step);
-        let usual_us = self.window.usual_commit_us();
+        let now_us = step.now.mono_us;
         let mut waiting = std::mem::take(&mut self.waiting);
         waiting.take_batch(room, |request| {
-            let is_in_time = has_time_for(step.now.mono_us, &request, |timeout_us| margin_us(usual_us, timeout_us));
-            if is_in_time {
-                self.on_admitted_request(step, request);
-            } else {
+            let is_late = Deadline::of(&request).is_some_and(|deadline| deadline.is_too_near(now_us, &self.window));
+            if is_late {
+                Flow::of(&request).into_iter().for_each(|flow| self.late_flows.record_miss(now_us, flow));
                 refuse(step, request.reply_to);
+            } else {
+                self.on_admitted_request(step, request);
             }
-            is_in_time
+            !is_late
         });
         assert!(self.waiting.is_empty(), "staging a request queues no other");
         self.waiting = waiting;
@@ -96,27 +99,14 @@ impl Dispatcher {
     }
 }
 
-/// Returns false if the caller of an append gives up within `margin_us`, which is a function of its timeout.
-pub(crate) fn has_time_for(now_us: u64, request: &Request, margin_us: impl FnOnce(u64) -> u64) -> bool {
-    let Op::Append(append) = &request.op else { return true };
-    // A refusal would leave a hole in a session.
-    let Some(timeout_us) = append.caller.timeout_us.filter(|_| append.session.is_none()) else { return true };
-    let timeout_us = u64::from(timeout_us.get());
-    now_us + margin_us(timeout_us) <= request.arrived_us + timeout_us
-}
-
-/// Returns the part of a caller's timeout that must remain when its append is staged.
-///
-/// Under an overload, most appends leave the queue at the last moment that the margin allows. It must therefore cover a
-/// slow commit and the way to the client, and not only a usual commit.
-fn margin_us(usual_commit_us: u64, timeout_us: u64) -> u64 {
-    (MARGIN_COMMITS * usual_commit_us).min(timeout_us / 2).max(usual_commit_us)
-}
-
 /// Refuses an append that nobody would wait for.
 pub(crate) fn refuse(step: &mut Step<'_>, to: ReplyTo) {
+    refuse_for(step, to, RETRY_AFTER_MS);
+}
+
+fn refuse_for(step: &mut Step<'_>, to: ReplyTo, retry_after_ms: u32) {
     step.cx.stats.shed_appends_total += 1;
-    step.effects.reply(to, Reply::Failed(Unavailable::Busy { retry_after_ms: RETRY_AFTER_MS }.into()));
+    step.effects.reply(to, Reply::Failed(Unavailable::Busy { retry_after_ms }.into()));
 }
 
 fn state_of(step: &Step<'_>, entry: &SentEntry) -> EntryState {
@@ -128,6 +118,5 @@ fn state_of(step: &Step<'_>, entry: &SentEntry) -> EntryState {
     }
 }
 
-/// The number of usual commit times that should remain of a caller's timeout when its append is staged.
-const MARGIN_COMMITS: u64 = 4;
 const RETRY_AFTER_MS: u32 = 50;
+const RETRY_AFTER_MS_MAX: u32 = 1000;
