@@ -2,6 +2,7 @@ package millrace
 
 import (
 	"context"
+	"hash/crc32"
 	"sync"
 	"time"
 
@@ -18,8 +19,11 @@ const (
 	// Each group has this many slots for itself, so that stalled groups cannot stop it. It then uses the shared slots.
 	reservedSlotsCount = 16
 	sharedSlotsCount   = 4096
-	// All locates count as one group, because their groups are not known yet. No stream has this group.
-	locateGroup = 1 << 32
+	// The Raft group of a locate is not known yet, so its basin counts as its group. Basins are hashed to this many
+	// groups, which follow those of the streams. They share slots only with each other.
+	locateGroupsCount      = 256
+	firstLocateGroup       = 1 << 32
+	sharedLocateSlotsCount = 1024
 	// The server may complete entries in any order if they were sent within this time.
 	reorderingTime = time.Second
 )
@@ -29,7 +33,8 @@ const (
 //
 // A waiting entry needs no timer, because each entry ahead of it has a timeout.
 type admission struct {
-	shared semaphore
+	shared, sharedByLocates semaphore
+	express                 expressSlots
 
 	// It also guards failingSince of each group.
 	mutex  sync.Mutex
@@ -48,29 +53,84 @@ type groupLimit struct {
 }
 
 func newAdmission() *admission {
-	return &admission{shared: make(semaphore, sharedSlotsCount), groups: map[uint64]*groupLimit{}}
+	return &admission{
+		shared:          make(semaphore, sharedSlotsCount),
+		sharedByLocates: make(semaphore, sharedLocateSlotsCount),
+		groups:          map[uint64]*groupLimit{},
+	}
 }
 
 // A permit lets one entry be in flight. It must be released.
 type permit struct {
 	owner *admission
 	group *groupLimit
-	// The reserved or the shared slots.
-	slots      semaphore
-	admittedAt time.Time
+	// The group's limit on entries. It is nil for a locate.
+	entries semaphore
+	// The reserved or the shared slots. It is nil with an express slot.
+	slots semaphore
+	// Frees an express slot before the entry has its result.
+	expressTimer *time.Timer
+	admittedAt   time.Time
 }
 
 // admit waits for room. It fails if the entries of the group have only failed for the retry time.
 func (a *admission) admit(ctx context.Context, group uint64, retryTime time.Duration) (permit, *Error) {
 	queuedAt := time.Now()
 	p := permit{owner: a, group: a.limitOf(group)}
-	if acquireEither(ctx, p.group.entries, nil) == nil {
+	if p.entries = acquireEither(ctx, p.group.entries, nil); p.entries == nil {
 		return permit{}, contextError(ctx.Err(), true)
 	}
 	if p.slots = acquireEither(ctx, p.group.reserved, a.shared); p.slots == nil {
-		<-p.group.entries
+		<-p.entries
 		return permit{}, contextError(ctx.Err(), true)
 	}
+	return p.start(queuedAt, retryTime)
+}
+
+// admitLocate is like admit, for a locate in this basin. Only a first attempt may use an express slot.
+func (a *admission) admitLocate(
+	ctx context.Context, basin string, isFirst bool, retryTime time.Duration,
+) (permit, *Error) {
+	queuedAt := time.Now()
+	group := firstLocateGroup + uint64(crc32.ChecksumIEEE([]byte(basin))%locateGroupsCount)
+	p := permit{owner: a, group: a.limitOf(group)}
+	if isFirst {
+		p.acquireForNewLocate(ctx)
+	}
+	if p.slots == nil && p.expressTimer == nil {
+		if p.slots = acquireEither(ctx, p.group.reserved, a.sharedByLocates); p.slots == nil {
+			return permit{}, contextError(ctx.Err(), true)
+		}
+	}
+	return p.start(queuedAt, retryTime)
+}
+
+// acquireForNewLocate waits for any slot, for at most expressWaitMax or until the context ends.
+func (p *permit) acquireForNewLocate(ctx context.Context) {
+	for _, slots := range []semaphore{p.group.reserved, p.owner.sharedByLocates} {
+		if slots.tryAcquire() {
+			p.slots = slots
+			return
+		}
+	}
+	express := &p.owner.express
+	request := express.request()
+	select {
+	case <-request.granted:
+		p.expressTimer = time.AfterFunc(expressHoldMax, express.release)
+		return
+	case p.group.reserved <- struct{}{}:
+		p.slots = p.group.reserved
+	case p.owner.sharedByLocates <- struct{}{}:
+		p.slots = p.owner.sharedByLocates
+	case <-time.After(expressWaitMax):
+	case <-ctx.Done():
+	}
+	express.withdraw(request)
+}
+
+// start completes an admission, unless the entry has expired in the queue.
+func (p permit) start(queuedAt time.Time, retryTime time.Duration) (permit, *Error) {
 	p.admittedAt = time.Now()
 	if p.admittedAt.Sub(queuedAt) > max(retryTime, attemptTimeoutMin) && p.hasGroupFailedFor(retryTime) {
 		p.freeSlots()
@@ -92,10 +152,8 @@ func (a *admission) limitOf(group uint64) *groupLimit {
 
 // acquireEither waits for a slot, and returns the semaphore that had one. It returns nil if the context ends first.
 func acquireEither(ctx context.Context, preferred, other semaphore) semaphore {
-	select {
-	case preferred <- struct{}{}:
+	if preferred.tryAcquire() {
 		return preferred
-	default:
 	}
 	select {
 	case preferred <- struct{}{}:
@@ -104,6 +162,15 @@ func acquireEither(ctx context.Context, preferred, other semaphore) semaphore {
 		return other
 	case <-ctx.Done():
 		return nil
+	}
+}
+
+func (s semaphore) tryAcquire() bool {
+	select {
+	case s <- struct{}{}:
+		return true
+	default:
+		return false
 	}
 }
 
@@ -145,6 +212,12 @@ func (p permit) hasGroupFailedFor(duration time.Duration) bool {
 }
 
 func (p permit) freeSlots() {
-	<-p.slots
-	<-p.group.entries
+	if p.slots != nil {
+		<-p.slots
+	} else if p.expressTimer.Stop() {
+		p.owner.express.release()
+	}
+	if p.entries != nil {
+		<-p.entries
+	}
 }

@@ -46,6 +46,52 @@ func TestStalledGroupsLeaveEachGroupItsReservedSlots(t *testing.T) {
 	})
 }
 
+// stallLocates starts more locates in the basin "stalled" than can be in flight. None gets a result.
+func stallLocates(t *testing.T, a *admission) {
+	for range 3 * sharedLocateSlotsCount {
+		go a.admitLocate(t.Context(), "stalled", true, time.Minute)
+	}
+	synctest.Wait()
+}
+
+func TestStalledLocatesDelayNoneInAnotherBasin(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		a := newAdmission()
+		stallLocates(t, a)
+		startedAt := time.Now()
+		for _, isFirst := range []bool{true, false} {
+			_, failure := a.admitLocate(t.Context(), "healthy", isFirst, time.Minute)
+			expect(t, failure, nil)
+		}
+		expect(t, time.Since(startedAt), 0)
+		expect(t, len(a.shared), 0)
+	})
+}
+
+func TestNewLocatesOvertakeTheBacklogOfTheirBasin(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		a := newAdmission()
+		stallLocates(t, a)
+		overtake := func() time.Duration {
+			startedAt := time.Now()
+			admitted, failure := a.admitLocate(t.Context(), "stalled", true, time.Minute)
+			expect(t, failure, nil)
+			admitted.release(nil)
+			return time.Since(startedAt)
+		}
+		expect(t, overtake(), expressHoldMax)
+		time.Sleep(2 * expressWaitMax)
+		for range 100 {
+			expect(t, overtake(), 0)
+		}
+
+		ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
+		defer cancel()
+		_, failure := a.admitLocate(ctx, "stalled", false, time.Minute)
+		expect(t, failure.Code, ErrTimeout)
+	})
+}
+
 func TestQueuedEntryExpiresOnlyWithoutProgress(t *testing.T) {
 	timeout := attemptError(errTimeout, true)
 	for _, last := range []*Error{nil, timeout} {

@@ -82,7 +82,7 @@ func (p *pendingAppend) attempt(ctx context.Context) (Ack, *Error) {
 	if failure != nil {
 		return Ack{}, failure
 	}
-	result, failure := p.exchange(ctx, current.token, p.request.rest.StreamId>>32, e)
+	result, failure := p.exchange(ctx, current.token, e)
 	return result.ack, failure
 }
 
@@ -108,7 +108,7 @@ func (p *pendingAppend) locate(ctx context.Context, key streamKey) (*knownStream
 	if failure != nil {
 		return nil, failure
 	}
-	result, failure := p.exchange(ctx, key.secrets.Value().token, locateGroup, e)
+	result, failure := p.exchange(ctx, key.secrets.Value().token, e)
 	if failure != nil {
 		return nil, failure
 	}
@@ -118,8 +118,8 @@ func (p *pendingAppend) locate(ctx context.Context, key streamKey) (*knownStream
 }
 
 // exchange sends an entry. Its failure may concern only its group, so only this append then avoids the node.
-func (p *pendingAppend) exchange(ctx context.Context, token string, group uint64, e *entry) (entryResult, *Error) {
-	admitted, failure := p.route.client.admission.admit(ctx, group, p.retries.limit)
+func (p *pendingAppend) exchange(ctx context.Context, token string, e *entry) (entryResult, *Error) {
+	admitted, failure := p.admit(ctx, e)
 	if failure != nil {
 		e.release()
 		return entryResult{}, failure
@@ -137,6 +137,14 @@ func (p *pendingAppend) exchange(ctx context.Context, token string, group uint64
 		p.failedNode = settings.node
 	}
 	return result, failure
+}
+
+func (p *pendingAppend) admit(ctx context.Context, e *entry) (permit, *Error) {
+	admission := p.route.client.admission
+	if e.operation == entryLocateField {
+		return admission.admitLocate(ctx, p.stream.basin, p.retries.failures.since.IsZero(), p.retries.limit)
+	}
+	return admission.admit(ctx, p.request.rest.StreamId>>32, p.retries.limit)
 }
 
 func (p *pendingAppend) sendAlone(ctx context.Context, current secrets) (Ack, *Error) {

@@ -8,6 +8,7 @@ import contextlib
 import itertools
 import re
 import threading
+import time
 
 import pytest
 from grpc import StatusCode
@@ -242,6 +243,33 @@ def test_stalled_locates_leave_room_for_other_streams(stack, connect, scripted, 
         client.start(*(f"append {name} {name} a" for name in names))
         wait_until(lambda names=names: names <= sent, "the locates are sent")
     assert client.run("append 1 healthy a") == [0]
+
+
+@pytest.mark.full
+@pytest.mark.rule("First appends")
+def test_first_appends_overtake_those_that_wait_for_the_bucket(stack, connect, tmp_path, driver):
+    """More locates stall than a client has in flight. The server fails each only after 10 s."""
+    bucket = stack.enter_context(Bucket().endpoint())
+    server = Millrace(tmp_path / "data", driver, ["--tier", Bucket.URL])
+    server.environment = bucket.environment
+    config = AUTO_CREATION | {"default_stream_config": {"storage_class": "standard"}}
+    account = raw_http.Account(stack.enter_context(server).target)
+    basin = account.create_basin(config)
+    other = account.create_basin(AUTO_CREATION)
+    basin.create_stream({"storage_class": "native"}, "native")
+    client = connect(server.target, basin, "--retry-secs", "600")
+    assert client.run("append standard standard a") == [0]
+    may_upload = threading.Event()
+    stack.callback(may_upload.set)
+    bucket.intercept = lambda request: request.operation == "PUT" and may_upload.wait() and None
+    client.start(*to_each_stream(15_000, "a"))
+    assert client.run(f"append other new a basin={other.name}") == [0]
+    # A locate that is part of the burst may wait with it.
+    time.sleep(1)
+    assert client.run("append native native a") == [0]
+    assert len(client.lines) == 3
+    # In the order of the calls, all locates of the backlog would have been sent by now.
+    assert requests_count(basin, "tail") < 10_000
 
 
 @http_clients

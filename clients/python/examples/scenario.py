@@ -100,7 +100,8 @@ async def append(stream: millrace.Stream) -> None:
 class Calls:
     """Starts a concurrent call for each command. docs/contributors/client-rules.md lists the commands."""
 
-    def __init__(self, basin: millrace.Basin) -> None:
+    def __init__(self, client: millrace.Client, basin: millrace.Basin) -> None:
+        self._client = client
         self._basin = basin
         self._kept_handle = functools.cache(basin.stream)
         self._tasks: dict[str, asyncio.Task[int]] = {}
@@ -136,6 +137,8 @@ class Calls:
     async def _append(self, stream: str, body: str, *words: str) -> int:
         options = dict(word.split("=", 1) for word in words)
         get_handle = self._basin.stream if "handle" in options else self._kept_handle
+        if "basin" in options:
+            get_handle = self._client.basin(options["basin"]).stream
         handle = get_handle(stream, encryption_key=options.get("key"))
         return (await handle.append(body, match_seq_num=int(options["match"]) if "match" in options else None)).start
 
@@ -338,7 +341,7 @@ async def main(arguments: argparse.Namespace) -> None:
         elif arguments.mode == "append":
             await append(basin.stream(arguments.stream, encryption_key=arguments.key))
         elif arguments.mode == "calls":
-            await Calls(basin).run()
+            await Calls(client, basin).run()
         elif arguments.mode == "manage":
             await manage(client, basin)
         elif arguments.mode == "read":

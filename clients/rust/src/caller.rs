@@ -77,6 +77,7 @@ impl Caller {
             transfer: Transfer::SMALL,
             tried: Vec::new(),
             base_timeout,
+            failures_count: 0,
             timeouts: 0,
             leaves_suspects: idempotency == Idempotency::ReadOnly && !self.retry_time.is_zero(),
             suspicions: 0,
@@ -113,6 +114,8 @@ pub(crate) struct Attempts {
     /// The nodes on which attempts have failed since the last progress.
     tried: Vec<Arc<Node>>,
     base_timeout: Duration,
+    /// The number of failed attempts since the last progress.
+    failures_count: u32,
     /// The number of timeouts since the last progress.
     timeouts: u32,
     leaves_suspects: bool,
@@ -149,6 +152,11 @@ impl Attempts {
     /// Like [`Self::watchdog`], for a session whose requests differ in size.
     pub(crate) fn watchdog_for(&self, transfer: Transfer) -> Watchdog {
         Watchdog::start(Weak::clone(&self.connection), transfer, self.timeout(), self.may_leave())
+    }
+
+    /// Returns the number of failed attempts since the last progress.
+    pub(crate) const fn failures_count(&self) -> u32 {
+        self.failures_count
     }
 
     const fn may_leave(&self) -> bool {
@@ -221,6 +229,7 @@ impl Attempts {
         self.backoff.reset();
         self.log.record_progress();
         self.tried.clear();
+        self.failures_count = 0;
         self.timeouts = 0;
         self.suspicions = 0;
         self.may_refresh_token = true;
@@ -263,6 +272,7 @@ impl Attempts {
 
     /// Records a failed attempt, and waits for the next one. Returns `error` if there must be none.
     pub(crate) async fn retry(&mut self, error: Error) -> Result<()> {
+        self.failures_count = self.failures_count.saturating_add(1);
         let node = self.node.take();
         if let Some(node) = node.as_ref().filter(|_| error.is_node_failure()) {
             node.record_failure();

@@ -6,6 +6,7 @@
 
 mod admission;
 mod call;
+mod express;
 mod queue;
 
 use std::collections::HashMap;
@@ -15,7 +16,7 @@ use std::time::Duration;
 
 use http::{HeaderMap, HeaderValue};
 
-pub(crate) use self::admission::{Admission, Permit};
+pub(crate) use self::admission::{Admission, Demand, Permit};
 use self::call::{PendingEntry, SharedCall};
 pub(crate) use self::queue::Entry;
 use crate::channel::{Channel, Destination};

@@ -91,9 +91,15 @@ async function calls() {
   const errors = new Map();
   const verbs = {
     async append(id, name, body, ...words) {
-      const { handle, key, match } = Object.fromEntries(words.map((word) => word.split(/=(.*)/)));
-      const stream = (!handle && handles.get(`${name} ${key}`)) || basin.stream(name, { encryptionKey: key });
-      if (!handle) handles.set(`${name} ${key}`, stream);
+      const {
+        handle,
+        key,
+        match,
+        basin: basinName = flags.basin,
+      } = Object.fromEntries(words.map((word) => word.split(/=(.*)/)));
+      const address = `${basinName} ${name} ${key}`;
+      const stream = (!handle && handles.get(address)) || client.basin(basinName).stream(name, { encryptionKey: key });
+      if (!handle) handles.set(address, stream);
       stops.set(id, new AbortController());
       return (await stream.append(body, { matchSeqNum: match && Number(match), signal: stops.get(id).signal })).start;
     },

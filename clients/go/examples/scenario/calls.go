@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -28,14 +29,14 @@ type call struct {
 // A dispatcher runs the commands of the mode `calls`.
 type dispatcher struct {
 	client  *millrace.Client
-	handles map[[3]string]*millrace.Stream
+	handles map[[4]string]*millrace.Stream
 	calls   map[string]*call
 	running sync.WaitGroup
 }
 
 // runCalls starts a concurrent call for each command in the input.
 func runCalls(ctx context.Context, client *millrace.Client) error {
-	d := &dispatcher{client: client, handles: map[[3]string]*millrace.Stream{}, calls: map[string]*call{}}
+	d := &dispatcher{client: client, handles: map[[4]string]*millrace.Stream{}, calls: map[string]*call{}}
 	for lines := inputLines(); lines.Scan(); {
 		for command := range strings.SplitSeq(lines.Text(), ";") {
 			if words := strings.Fields(command); len(words) > 0 {
@@ -70,8 +71,8 @@ func (d *dispatcher) startAppend(ctx context.Context, id string, arguments []str
 		name, value, _ := strings.Cut(option, "=")
 		options[name] = value
 	}
-	handle := d.client.Stream(*basin, arguments[0]).WithEncryptionKey(options["key"])
-	if key := [3]string{arguments[0], options["key"], options["token"]}; options["handle"] != "new" {
+	handle := d.client.Stream(cmp.Or(options["basin"], *basin), arguments[0]).WithEncryptionKey(options["key"])
+	if key := [4]string{options["basin"], arguments[0], options["key"], options["token"]}; options["handle"] != "new" {
 		if d.handles[key] == nil {
 			d.handles[key] = handle
 		}

@@ -3,7 +3,9 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use millrace_client::{BasinClient, Conditions, EncryptionKey, Error, Outcome, ProducerOptions, Result, StreamClient};
+use millrace_client::{
+    BasinClient, Client, Conditions, EncryptionKey, Error, Outcome, ProducerOptions, Result, StreamClient,
+};
 use tokio::sync::mpsc::Receiver;
 use tokio::sync::{Mutex, Notify};
 use tokio::task::JoinSet;
@@ -15,8 +17,9 @@ tokio::task_local! {
 
 type InputResult = Result<(), Box<dyn std::error::Error>>;
 
-pub(crate) async fn run(basin: BasinClient, mut lines: Receiver<String>) -> InputResult {
-    let mut dispatcher = Dispatcher { basin, handles: HashMap::new(), calls: HashMap::new(), tasks: JoinSet::new() };
+pub(crate) async fn run(client: Client, basin: BasinClient, mut lines: Receiver<String>) -> InputResult {
+    let mut dispatcher =
+        Dispatcher { client, basin, handles: HashMap::new(), calls: HashMap::new(), tasks: JoinSet::new() };
     while let Some(line) = lines.recv().await {
         for command in line.split(';') {
             dispatcher.dispatch(&command.split_whitespace().collect::<Vec<_>>())?;
@@ -32,8 +35,9 @@ pub(crate) fn outcome(error: &Error) -> &'static str {
 }
 
 struct Dispatcher {
+    client: Client,
     basin: BasinClient,
-    handles: HashMap<[Option<String>; 3], StreamClient>,
+    handles: HashMap<[Option<String>; 4], StreamClient>,
     calls: HashMap<String, Arc<Call>>,
     tasks: JoinSet<()>,
 }
@@ -63,12 +67,13 @@ impl Dispatcher {
 
     fn append(&mut self, id: &str, stream: &str, body: &str, options: &[&str]) -> InputResult {
         let option = |prefix| options.iter().find_map(|option| option.strip_prefix(prefix)).map(str::to_owned);
-        let mut handle = self.basin.stream(stream);
+        let basin = option("basin=").map(|name| self.client.basin(name));
+        let mut handle = basin.as_ref().unwrap_or(&self.basin).stream(stream);
         if let Some(key) = option("key=") {
             handle = handle.with_encryption_key(EncryptionKey::new(&key)?);
         }
         if !options.contains(&"handle=new") {
-            let key = [Some(stream.to_owned()), option("key="), option("token=")];
+            let key = [option("basin="), Some(stream.to_owned()), option("key="), option("token=")];
             handle = self.handles.entry(key).or_insert(handle).clone();
         }
         let conditions = match option("match=") {

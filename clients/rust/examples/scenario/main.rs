@@ -90,7 +90,7 @@ async fn main() -> Result<ExitCode, Box<dyn std::error::Error>> {
         "lease" => lease(stream, Duration::ZERO, lines).await,
         "mixed" => Box::pin(mixed(basin, stream, lines)).await,
         "manage" => manage::run(client, basin, lines).await.map(Ok)?,
-        "calls" => calls::run(basin, lines).await.map(Ok)?,
+        "calls" => calls::run(client, basin, lines).await.map(Ok)?,
         _ => return Err(USAGE.into()),
     };
     let Err(error) = result else { return Ok(ExitCode::SUCCESS) };

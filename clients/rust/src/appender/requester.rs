@@ -10,7 +10,7 @@ use crate::caller::{Attempts, Caller, Idempotency, TIMEOUT_MAX};
 use crate::codec::{self, AppendMessage};
 use crate::config::{ENCRYPTION_KEY_HEADER, STREAM_CONFIG_HEADER};
 use crate::error::{Error, Outcome, Result};
-use crate::multiplexer::{Entry, Permit};
+use crate::multiplexer::{Demand, Entry, Permit};
 use crate::position::AppendAck;
 use crate::proto::append_many_entry::Operation;
 use crate::proto::append_many_result::Outcome as Response;
@@ -73,9 +73,9 @@ impl<'a> Requester<'a> {
 
     async fn exchange(&mut self, secrets: &Secrets, operation: Operation) -> Result<Response> {
         let caller = &self.target.caller;
-        let group = match &operation {
-            Operation::Append(request) => Some(request.stream_id >> 32),
-            Operation::Locate(_) => None,
+        let demand = match &operation {
+            Operation::Append(request) => Demand::Append { group: request.stream_id >> 32 },
+            Operation::Locate(request) => Demand::locate(&request.basin, self.attempts.failures_count() == 0),
         };
         let entry = Entry::new(AppendManyEntry {
             id: 0,
@@ -84,7 +84,7 @@ impl<'a> Requester<'a> {
             stream_config: text(caller.headers.get(STREAM_CONFIG_HEADER)),
             timeout_ms: u32::try_from(self.attempts.remaining_time().as_millis()).unwrap_or(u32::MAX),
         })?;
-        let exchange = Exchange { entry, group, token: secrets.token.clone() };
+        let exchange = Exchange { entry, demand, token: secrets.token.clone() };
         if let Some(_inline) = caller.admission.try_inline() {
             return exchange.run(caller, &mut self.attempts).await;
         }
@@ -108,14 +108,13 @@ impl<'a> Requester<'a> {
 /// One attempt of an entry.
 struct Exchange {
     entry: Entry,
-    /// The Raft group, if it is known.
-    group: Option<u64>,
+    demand: Demand,
     token: Option<HeaderValue>,
 }
 
 impl Exchange {
     async fn run(self, caller: &Caller, attempts: &mut Attempts) -> Result<Response> {
-        let Some(permit) = caller.admission.admit(self.group, caller.retry_time).await else {
+        let Some(permit) = caller.admission.admit(self.demand, caller.retry_time).await else {
             attempts.end_retries();
             return Err(Error::timeout(caller.retry_time).with_outcome(Outcome::NoEffect).sparing_node());
         };

@@ -2,14 +2,18 @@
 //!
 //! Entries beyond the limits wait in order, and their timeouts do not run. Otherwise a large burst would time out as a
 //! whole, and its repeats would keep the server overloaded.
+//!
+//! The Raft group of a locate is not known yet, so its basin counts as its group.
 
 use std::collections::HashMap;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, oneshot};
 use tokio::time::Instant;
 
+use super::express::ExpressSlots;
 use crate::error::Error;
 use crate::runtime::lock;
 
@@ -19,10 +23,20 @@ use crate::runtime::lock;
 #[derive(Debug)]
 pub(crate) struct Admission {
     shared: Arc<Semaphore>,
-    /// All locates count as the group `None`, because their groups are not known yet.
-    groups: Mutex<HashMap<Option<u64>, Arc<GroupLimit>>>,
+    shared_by_locates: Arc<Semaphore>,
+    express: Arc<ExpressSlots>,
+    groups: Mutex<HashMap<u64, Arc<GroupLimit>>>,
     inline: Semaphore,
     last_success: Mutex<Option<Success>>,
+}
+
+/// The entries with which an entry competes for room.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Demand {
+    /// An append to a stream in this Raft group.
+    Append { group: u64 },
+    /// A locate. Only a first attempt may use an express slot.
+    Locate { group: u64, is_first: bool },
 }
 
 /// Lets one entry be in flight.
@@ -30,7 +44,14 @@ pub(crate) struct Permit<'a> {
     owner: &'a Admission,
     group: Arc<GroupLimit>,
     admitted_at: Instant,
-    _slots: [OwnedSemaphorePermit; 2],
+    _slots: Slots,
+}
+
+/// What an entry occupies until it is dropped.
+enum Slots {
+    Append { _entry: OwnedSemaphorePermit, _slot: OwnedSemaphorePermit },
+    Locate { _slot: OwnedSemaphorePermit },
+    Express { _release: oneshot::Sender<()> },
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -47,10 +68,19 @@ struct GroupLimit {
     failing_since: Mutex<Option<Instant>>,
 }
 
+impl Demand {
+    pub(crate) fn locate(basin: &str, is_first: bool) -> Self {
+        let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(basin);
+        Self::Locate { group: FIRST_LOCATE_GROUP + hash % LOCATE_GROUPS_COUNT, is_first }
+    }
+}
+
 impl Default for Admission {
     fn default() -> Self {
         Self {
             shared: Arc::new(Semaphore::new(SHARED_SLOTS_COUNT)),
+            shared_by_locates: Arc::new(Semaphore::new(SHARED_LOCATE_SLOTS_COUNT)),
+            express: Arc::default(),
             groups: Mutex::default(),
             inline: Semaphore::new(GROUP_ENTRIES_MAX / 2),
             last_success: Mutex::default(),
@@ -67,19 +97,29 @@ impl Admission {
     }
 
     /// Waits for room. Returns `None` if the entries of the group have only failed for `retry_time`.
-    pub(crate) async fn admit(&self, group: Option<u64>, retry_time: Duration) -> Option<Permit<'_>> {
+    pub(crate) async fn admit(&self, demand: Demand, retry_time: Duration) -> Option<Permit<'_>> {
         let queued_at = Instant::now();
+        let (Demand::Append { group } | Demand::Locate { group, .. }) = demand;
         let group = Arc::clone(lock(&self.groups).entry(group).or_default());
-        let entry = Arc::clone(&group.entries).acquire_owned().await.ok()?;
-        let slot = tokio::select! {
-            biased;
-            reserved = Arc::clone(&group.reserved).acquire_owned() => reserved.ok()?,
-            shared = Arc::clone(&self.shared).acquire_owned() => shared.ok()?,
+        let slots = match demand {
+            Demand::Append { .. } => {
+                let entry = Arc::clone(&group.entries).acquire_owned().await.ok()?;
+                Slots::Append { _entry: entry, _slot: group.acquire_slot(&self.shared).await? }
+            }
+            Demand::Locate { is_first, .. } => Box::pin(self.acquire_for_locate(&group, is_first)).await?,
         };
         if group.is_expired(queued_at, retry_time) {
             return None;
         }
-        Some(Permit { owner: self, group, admitted_at: Instant::now(), _slots: [entry, slot] })
+        Some(Permit { owner: self, group, admitted_at: Instant::now(), _slots: slots })
+    }
+
+    async fn acquire_for_locate(&self, group: &GroupLimit, is_first: bool) -> Option<Slots> {
+        tokio::select! {
+            biased;
+            slot = group.acquire_slot(&self.shared_by_locates) => Some(Slots::Locate { _slot: slot? }),
+            Some(release) = self.express.acquire(), if is_first => Some(Slots::Express { _release: release }),
+        }
     }
 }
 
@@ -113,6 +153,14 @@ impl Default for GroupLimit {
 }
 
 impl GroupLimit {
+    async fn acquire_slot(&self, shared: &Arc<Semaphore>) -> Option<OwnedSemaphorePermit> {
+        tokio::select! {
+            biased;
+            reserved = Arc::clone(&self.reserved).acquire_owned() => reserved.ok(),
+            shared = Arc::clone(shared).acquire_owned() => shared.ok(),
+        }
+    }
+
     fn is_expired(&self, queued_at: Instant, retry_time: Duration) -> bool {
         let has_failed = lock(&self.failing_since).is_some_and(|since| since.elapsed() >= retry_time);
         has_failed && queued_at.elapsed() > retry_time.max(QUEUE_TIME_MIN)
@@ -124,6 +172,10 @@ const GROUP_ENTRIES_MAX: usize = 1024;
 /// Each group has this many slots for itself, so that stalled groups cannot stop it. It then uses the shared slots.
 const RESERVED_SLOTS_COUNT: usize = 16;
 const SHARED_SLOTS_COUNT: usize = 4096;
+/// Basins are hashed to this many groups, which follow those of the streams. They share slots only with each other.
+const LOCATE_GROUPS_COUNT: u64 = 256;
+const FIRST_LOCATE_GROUP: u64 = 1 << 32;
+const SHARED_LOCATE_SLOTS_COUNT: usize = 1024;
 /// The server may complete entries in any order if they were sent within this time.
 const REORDERING_TIME: Duration = Duration::from_secs(1);
 /// An older result extends no timeout.
@@ -135,10 +187,11 @@ const QUEUE_TIME_MIN: Duration = Duration::from_secs(3);
 mod tests {
     use futures_util::FutureExt as _;
 
+    use super::super::express::EXPRESS_SLOTS_COUNT;
     use super::*;
 
     fn admit(admission: &Admission, group: u64) -> Option<Permit<'_>> {
-        admission.admit(Some(group), Duration::ZERO).now_or_never().flatten()
+        admission.admit(Demand::Append { group }, Duration::ZERO).now_or_never().flatten()
     }
 
     #[test]
@@ -149,13 +202,31 @@ mod tests {
         assert_eq!(fill(4).len(), 1024);
     }
 
+    #[tokio::test]
+    async fn stalled_locates_leave_room_for_other_basins_and_for_first_attempts() {
+        let admission = Admission::default();
+        let locate = |basin, is_first| admission.admit(Demand::locate(basin, is_first), Duration::ZERO);
+        let mut stalled = Vec::new();
+        for _ in 0..RESERVED_SLOTS_COUNT + SHARED_LOCATE_SLOTS_COUNT {
+            stalled.push(locate("stalled", false).await.unwrap());
+        }
+        // No entry gets a result, so the express slots must become free by themselves.
+        for _ in 0..2 * EXPRESS_SLOTS_COUNT {
+            stalled.push(locate("stalled", true).await.unwrap());
+        }
+        assert!(locate("stalled", false).now_or_never().is_none());
+        assert!(locate("healthy", false).await.is_some());
+        assert_eq!(admission.shared.available_permits(), SHARED_SLOTS_COUNT);
+        drop(stalled);
+    }
+
     #[test]
     fn queued_entry_expires_only_without_progress() {
         let admission = Admission::default();
         let queued_at = Instant::now() - 2 * QUEUE_TIME_MIN;
         for error in [Some(Error::ended_early()), None] {
             admit(&admission, 0).unwrap().finish(error.as_ref());
-            assert_eq!(lock(&admission.groups)[&Some(0)].is_expired(queued_at, Duration::ZERO), error.is_some());
+            assert_eq!(lock(&admission.groups)[&0].is_expired(queued_at, Duration::ZERO), error.is_some());
         }
     }
 

@@ -34,7 +34,8 @@ export class Effects {
 /** An overdue attempt stays open, because it may only be slow. One hedge at a time runs beside it. */
 export class Entry<Result extends object> implements Caller {
   readonly json: string;
-  readonly group?: number;
+  readonly group: number;
+  readonly isLocate: boolean;
   travelsAlone = false;
   readonly #transport: Transport;
   #patienceMsMin: number;
@@ -56,6 +57,7 @@ export class Entry<Result extends object> implements Caller {
   ) {
     this.json = operation.json;
     this.group = operation.group;
+    this.isLocate = operation.group < 0;
     this.#transport = multiplexers.transport;
     this.#patienceMsMin = this.#transport.settings.silenceTimeMs;
   }
@@ -138,11 +140,10 @@ export class Entry<Result extends object> implements Caller {
   #startAttempt(): Promise<void> {
     this.#abandon(this.#hedge);
     this.#error = undefined;
-    const isLocate = this.group === undefined;
-    if (this.#first?.isOpen || (isLocate && this.#hedge)) {
+    if (this.#first?.isOpen || (this.isLocate && this.#hedge)) {
       this.#hedge = new Attempt(this);
-      // All locates count as one group, so an overdue one must leave its room to those of other streams.
-      if (isLocate && this.multiplexers.main.hasManyLocates()) this.#abandon(this.#first);
+      // The locates of a basin count as one group, so an overdue one must leave its room to other streams.
+      if (this.isLocate && this.multiplexers.main.isCrowded()) this.#abandon(this.#first);
     } else {
       this.#first = new Attempt(this);
       this.#hedge = undefined;

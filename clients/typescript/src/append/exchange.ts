@@ -15,8 +15,9 @@ const LINE_BYTES_MAX = 1 << 20;
 export interface Caller {
   /** The fields of the entry, without its ID and the braces. */
   readonly json: string;
-  /** The Raft group of the stream, if it is known. */
-  readonly group?: number;
+  /** The Raft group of the stream. For a locate, a negative number that stands for its basin. */
+  readonly group: number;
+  readonly isLocate: boolean;
   readonly travelsAlone: boolean;
   /** The token of the request is known. The entry may still fail the attempt. */
   beforeSend(attempt: Attempt): void;

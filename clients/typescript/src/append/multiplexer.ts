@@ -3,11 +3,16 @@
 // Over HTTP/1.1, one unanswered entry occupies a whole connection. A Raft group therefore gets a further request or
 // entry only while it occupies fewer than are free, so that stalled groups leave room for the others (Choudhury and
 // Hahne, "Dynamic Queue Length Thresholds for Shared-Memory Packet Switches").
+//
+// The Raft group of a locate is not known yet, so its basin counts as its group. Stalled and healthy streams can be in
+// one basin too. Once locates have a backlog, the newest is therefore sent first (adaptive LIFO). Only one that
+// overtakes in this way gets the group's whole room, so a backlog leaves some for it.
 
 import { AttemptError } from "../errors.js";
 import { type Endpoint, IS_NODE } from "../http.js";
 import { REQUESTS_MAX, type Route, type Transport } from "../transport.js";
 import { Semaphore } from "../waiting.js";
+import { Deque, type End } from "./deque.js";
 import { type Attempt, Exchange } from "./exchange.js";
 
 const REQUEST_ENTRIES_MAX = 1000;
@@ -17,6 +22,8 @@ const ENTRY_FRAMING_BYTES = 32;
 /** Further entries wait here. In the server's queues, they would look like requests to a silent node. */
 const UNANSWERED_MAX = 4096;
 const REPEAT_REQUESTS_MAX = Math.ceil(REQUESTS_MAX / 4);
+/** The time after which a queued locate counts as backlog. */
+const BACKLOG_AGE_MS_MIN = 250;
 
 /** An attempt has been queued for the whole retry time. */
 export class Expired extends AttemptError {}
@@ -50,9 +57,16 @@ export class Multiplexers {
 }
 
 class Group {
-  readonly queue = new Set<Attempt>();
+  readonly queue = new Deque<Attempt>();
   readonly unansweredByExchange = new Map<Exchange, number>();
   unansweredCount = 0;
+
+  constructor(readonly hasLocates: boolean) {}
+
+  /** Returns true if the attempt at this end of the queue is a locate that has waited. */
+  isBacklog(end: End): boolean {
+    return this.hasLocates && performance.now() - this.queue.peek(end).queuedAt > BACKLOG_AGE_MS_MIN;
+  }
 
   count(exchange: Exchange, change: 1 | -1): void {
     const count = (this.unansweredByExchange.get(exchange) ?? 0) + change;
@@ -63,7 +77,7 @@ class Group {
 
 /** Sends attempts to `endpoint`, or else to the preferred one. Each request takes one of `requestsMax` slots. */
 class Multiplexer {
-  readonly #groups = new Map<number | undefined, Group>();
+  readonly #groups = new Map<number, Group>();
   /** The groups with queued attempts, in the order of their turns. */
   readonly #waiting = new Set<Group>();
   #requestBytesMax = REQUEST_BYTES_MAX;
@@ -80,35 +94,35 @@ class Multiplexer {
 
   submit(attempt: Attempt): void {
     const group = this.#groupOf(attempt);
-    group.queue.add(attempt);
+    group.queue.push(attempt);
     this.#waiting.add(group);
     this.#wake();
   }
 
   failQueued(error: AttemptError, queuedBefore = Infinity): void {
     for (const group of this.#waiting) {
-      for (const attempt of group.queue) {
+      while (group.queue.size > 0) {
+        const attempt = group.queue.peek("oldest");
         if (attempt.queuedAt >= queuedBefore) break;
-        this.#dequeue(group, attempt);
+        this.#dequeue(group, "oldest");
         attempt.fail(error);
       }
     }
   }
 
-  /** Returns true if the locates occupy more than half of what one group can get. */
-  hasManyLocates(): boolean {
-    const group = this.#groups.get(undefined);
-    if (!group) return false;
-    return group.unansweredByExchange.size > this.requestsMax / 4 || group.unansweredCount > UNANSWERED_MAX / 4;
+  /** Returns true if the attempts occupy more than half of what one group can get. */
+  isCrowded(): boolean {
+    const hasManyRequests = this.#requestsCount > this.requestsMax / 4;
+    return hasManyRequests || this.#unansweredCount > UNANSWERED_MAX / 4;
   }
 
   #groupOf({ caller }: Attempt): Group {
-    if (!this.#groups.has(caller.group)) this.#groups.set(caller.group, new Group());
+    if (!this.#groups.has(caller.group)) this.#groups.set(caller.group, new Group(caller.isLocate));
     return this.#groups.get(caller.group)!;
   }
 
-  #dequeue(group: Group, attempt: Attempt): void {
-    group.queue.delete(attempt);
+  #dequeue(group: Group, end: End): void {
+    group.queue.remove(end);
     if (group.queue.size === 0) this.#waiting.delete(group);
   }
 
@@ -135,8 +149,10 @@ class Multiplexer {
   }
 
   #hasRoom(group: Group): boolean {
-    const hasRequest = group.unansweredByExchange.size < this.requestsMax - this.#requestsCount;
-    return hasRequest && group.unansweredCount < UNANSWERED_MAX - this.#unansweredCount;
+    const isOvertaking = group.isBacklog("oldest") && !group.isBacklog("newest");
+    const weight = group.hasLocates && !isOvertaking ? 2 : 1;
+    const hasRequest = weight * group.unansweredByExchange.size < this.requestsMax - this.#requestsCount;
+    return hasRequest && weight * group.unansweredCount < UNANSWERED_MAX - this.#unansweredCount;
   }
 
   /** Dequeues the attempts of one request. The group that has the first turn gets the last one next time. */
@@ -148,8 +164,9 @@ class Multiplexer {
         this.#waiting.delete(group);
         this.#waiting.add(group);
       }
-      for (const attempt of group.queue) {
-        if (!this.#hasRoom(group)) break;
+      while (group.queue.size > 0 && this.#hasRoom(group)) {
+        const end = group.isBacklog("oldest") ? "newest" : "oldest";
+        const attempt = group.queue.peek(end);
         attempt.caller.beforeSend(attempt);
         if (attempt.isOpen) {
           const { travelsAlone, json } = attempt.caller;
@@ -159,7 +176,7 @@ class Multiplexer {
           group.unansweredCount++;
           this.#unansweredCount++;
         }
-        this.#dequeue(group, attempt);
+        this.#dequeue(group, end);
       }
     }
     return attempts;

@@ -13,6 +13,7 @@ import type { Multiplexers } from "./multiplexer.js";
 /** A stream forgets a writer after 15 idle minutes, and then needs a recent tail. */
 const TAIL_AGE_MS_MAX = 600_000;
 const TIMEOUT_MS_MAX = 2 ** 32 - 1;
+const LOCATE_GROUPS_COUNT = 256;
 
 export interface Conditions {
   /** The sequence number that the first record must get. */
@@ -40,7 +41,7 @@ export class Writer {
   readonly #id = String(crypto.getRandomValues(new BigUint64Array(1))[0]! | 1n);
   #batchNum = 0;
   #streamId?: string;
-  #group?: number;
+  #group = 0;
   #knownTail = 0;
   /** A time of the wall clock, because the monotonic one stops while a laptop sleeps. */
   #tailSeenAt = -Infinity;
@@ -93,7 +94,11 @@ export class Writer {
   async #locate(): Promise<void> {
     // A later locate would erase what the appends have shown about the storage class.
     const pace = this.#streamId ? new Pace() : this.#pace;
-    const operation = { json: `${this.address},"locate":{}`, decode: decodeLocation };
+    const operation = {
+      json: `${this.address},"locate":{}`,
+      group: locateGroupOf(this.address),
+      decode: decodeLocation,
+    };
     const result = await new Entry(this.multiplexers, operation, pace, new Effects()).run();
     if (result instanceof AttemptError) throw result.final();
     this.#streamId ??= result.streamId;
@@ -117,6 +122,14 @@ export class Writer {
     const operation = { json, group: this.#group, decode: decodeAck, tokenGeneration, signal };
     return new Entry(this.multiplexers, operation, this.#pace, this.effects);
   }
+}
+
+/** Returns the group for the locates of a basin. Basins are hashed, which bounds the number of groups. */
+function locateGroupOf(address: string): number {
+  const basinField = address.slice(0, address.indexOf(","));
+  let hash = 0;
+  for (const character of basinField) hash = (31 * hash + character.charCodeAt(0)) % LOCATE_GROUPS_COUNT;
+  return -1 - hash;
 }
 
 /** Returns the time for which an unanswered attempt stays open. Version 0.8.0 ignores it. */

@@ -25,7 +25,7 @@ class Operation(Generic[T]):
     """An append or a locate. `decode` converts a successful result, and `Caller` describes the other fields."""
 
     json: bytes
-    group: int | None
+    group: int
     decode: Callable[[Any], T]
     token_generation: int | None = None
     """The only token that may send the entry, unless it may be stored already. None allows any token."""
@@ -47,6 +47,7 @@ class Entry(Generic[T]):
     def __init__(self, multiplexers: Multiplexers, operation: Operation[T], pace: Pace, effects: Effects) -> None:
         self.json = operation.json
         self.group = operation.group
+        self.is_locate = operation.group < 0
         self.travels_alone = False
         self._effects = effects
         self._multiplexers = multiplexers
@@ -130,11 +131,10 @@ class Entry(Generic[T]):
         self._abandon(self._hedge)
         self._error = None
         attempt = Attempt(self, time.monotonic())
-        is_locate = self.group is None
-        if (self._first and self._first.is_open) or (is_locate and self._hedge):
+        if (self._first and self._first.is_open) or (self.is_locate and self._hedge):
             self._hedge = attempt
-            # All locates count as one group, so an overdue one must leave its room to those of other streams.
-            if is_locate and self._multiplexers.main.has_many_locates():
+            # The locates of a basin count as one group, so an overdue one must leave its room to other streams.
+            if self.is_locate and self._multiplexers.main.is_crowded():
                 self._abandon(self._first)
         else:
             self._first = attempt

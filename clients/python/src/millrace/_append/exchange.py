@@ -18,8 +18,9 @@ class Caller(Protocol):
 
     json: bytes
     """The fields of the entry, without its ID and the braces."""
-    group: int | None
-    """The Raft group of the stream, if it is known."""
+    group: int
+    """The Raft group of the stream. For a locate, a negative number that stands for its basin."""
+    is_locate: bool
     travels_alone: bool
 
     def before_send(self, attempt: "Attempt") -> None:

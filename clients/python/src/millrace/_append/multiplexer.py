@@ -3,6 +3,10 @@
 Over HTTP/1.1, one unanswered entry occupies a whole connection. A Raft group therefore gets a further request or entry
 only while it occupies fewer than are free, so that stalled groups leave room for the others (Choudhury and Hahne,
 "Dynamic Queue Length Thresholds for Shared-Memory Packet Switches").
+
+The Raft group of a locate is not known yet, so its basin counts as its group. Stalled and healthy streams can be in one
+basin too. Once locates have a backlog, the newest is therefore sent first (adaptive LIFO). Only one that overtakes in
+this way gets the group's whole room, so a backlog leaves some for it.
 """
 
 import asyncio
@@ -21,6 +25,8 @@ _REQUEST_BYTES_MAX = 256 << 10
 _ENTRY_FRAMING_BYTES = 32
 _UNANSWERED_MAX = 4096
 """Further entries wait here. In the server's queues, they would look like requests to a silent node."""
+_BACKLOG_AGE_MIN = 0.25
+"""The seconds after which a queued locate counts as backlog."""
 
 
 class Expired(AttemptError):
@@ -29,9 +35,14 @@ class Expired(AttemptError):
 
 @dataclasses.dataclass(eq=False, slots=True)
 class _Group:
+    has_locates: bool
     queue: collections.deque[Attempt] = dataclasses.field(default_factory=collections.deque)
     unanswered_count: int = 0
     unanswered_by_exchange: dict[Exchange | None, int] = dataclasses.field(default_factory=dict)
+
+    def is_backlog(self, index: int) -> bool:
+        """Returns true if the queued attempt with this index is a locate that has waited."""
+        return self.has_locates and time.monotonic() - self.queue[index].queued_at > _BACKLOG_AGE_MIN
 
 
 class Multiplexer:
@@ -43,7 +54,7 @@ class Multiplexer:
         self._slots = slots
         self._requests_max = requests_max
         self._request_bytes_max = _REQUEST_BYTES_MAX
-        self._groups: dict[int | None, _Group] = collections.defaultdict(_Group)
+        self._groups: dict[int, _Group] = {}
         # The groups with queued attempts, in the order of their turns.
         self._waiting: dict[_Group, None] = {}
         self._exchanges: set[Exchange] = set()
@@ -52,7 +63,8 @@ class Multiplexer:
         transport.closed.add_done_callback(self._close)
 
     def submit(self, attempt: Attempt) -> None:
-        group = self._groups[attempt.caller.group]
+        if (group := self._groups.get(attempt.caller.group)) is None:
+            group = self._groups[attempt.caller.group] = _Group(attempt.caller.is_locate)
         group.queue.append(attempt)
         self._waiting[group] = None
         self._wake()
@@ -64,11 +76,10 @@ class Multiplexer:
             if not group.queue:
                 del self._waiting[group]
 
-    def has_many_locates(self) -> bool:
-        """Returns true if the locates occupy more than half of what one group can get."""
-        group = self._groups[None]
-        has_many_requests = len(group.unanswered_by_exchange) > self._requests_max / 4
-        return has_many_requests or group.unanswered_count > _UNANSWERED_MAX / 4
+    def is_crowded(self) -> bool:
+        """Returns true if the attempts occupy more than half of what one group can get."""
+        has_many_requests = len(self._exchanges) > self._requests_max / 4
+        return has_many_requests or self._unanswered_count > _UNANSWERED_MAX / 4
 
     def _wake(self) -> None:
         if self._waiting and (self._sender is None or self._sender.done()):
@@ -89,8 +100,10 @@ class Multiplexer:
                     self._slots.release()
 
     def _has_room(self, group: _Group) -> bool:
-        has_request = len(group.unanswered_by_exchange) < self._requests_max - len(self._exchanges)
-        return has_request and group.unanswered_count < _UNANSWERED_MAX - self._unanswered_count
+        is_overtaking = group.is_backlog(0) and not group.is_backlog(-1)
+        weight = 2 if group.has_locates and not is_overtaking else 1
+        has_request = weight * len(group.unanswered_by_exchange) < self._requests_max - len(self._exchanges)
+        return has_request and weight * group.unanswered_count < _UNANSWERED_MAX - self._unanswered_count
 
     def _take_request(self) -> list[Attempt]:
         """Dequeues the attempts of one request. The group that has the first turn gets the last one next time."""
@@ -100,7 +113,8 @@ class Multiplexer:
             if not attempts:
                 self._waiting[group] = self._waiting.pop(group)
             while group.queue and self._has_room(group):
-                attempt = group.queue[0]
+                index = -1 if group.is_backlog(0) else 0
+                attempt = group.queue[index]
                 attempt.caller.before_send(attempt)
                 if attempt.is_open:
                     free_bytes -= _space_bytes(attempt.caller)
@@ -109,7 +123,7 @@ class Multiplexer:
                     attempts.append(attempt)
                     group.unanswered_count += 1
                     self._unanswered_count += 1
-                group.queue.popleft()
+                del group.queue[index]
             if not group.queue:
                 del self._waiting[group]
         return attempts

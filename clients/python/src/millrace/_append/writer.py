@@ -6,6 +6,7 @@ import json
 import math
 import secrets
 import time
+import zlib
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple, NewType
 
@@ -21,6 +22,7 @@ from .multiplexer import Multiplexers
 _TAIL_AGE_MAX = 600.0
 """A stream forgets a writer after 15 idle minutes, and then needs a recent tail."""
 _TIMEOUT_MS_MAX = (1 << 32) - 1
+_LOCATE_GROUPS_COUNT = 256
 
 Address = NewType("Address", bytes)
 """The fields of an entry that name its basin, its stream and its encryption key, in JSON."""
@@ -96,7 +98,7 @@ class Writer:
     async def _locate(self) -> None:
         # A later locate would erase what the appends have shown about the storage class.
         pace = dataclasses.replace(self._pace) if self._stream_id else self._pace
-        operation = Operation(self.address + b',"locate":{}', None, _decode_location)
+        operation = Operation(self.address + b',"locate":{}', _locate_group(self.address), _decode_location)
         result = await Entry(self._multiplexers, operation, pace, Effects()).run()
         if isinstance(result, AttemptError):
             raise result.final() from result.__cause__
@@ -121,6 +123,12 @@ class Writer:
         token_generation = self.token_generation if self.is_reused else None
         operation = Operation(encoded, self._stream_id >> 32, _decode_ack, token_generation, caller)
         return Entry(self._multiplexers, operation, self._pace, self.effects)
+
+
+def _locate_group(address: Address) -> int:
+    """Returns the group for the locates of a basin. Basins are hashed, which bounds the number of groups."""
+    basin_field = address.partition(b",")[0]
+    return -1 - zlib.crc32(basin_field) % _LOCATE_GROUPS_COUNT
 
 
 def _timeout_ms(settings: Settings) -> int:
