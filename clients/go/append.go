@@ -59,8 +59,8 @@ func (p *pendingAppend) run(ctx context.Context) (Ack, *Error) {
 }
 
 func (p *pendingAppend) attempt(ctx context.Context) (Ack, *Error) {
-	if err := ctx.Err(); err != nil {
-		return Ack{}, contextError(err, true)
+	if ctx.Err() != nil {
+		return Ack{}, p.route.waitError(ctx, true, "the start of an attempt at")
 	}
 	current, failure := p.stream.route.secrets(ctx)
 	if failure != nil {
@@ -119,9 +119,17 @@ func (p *pendingAppend) locate(ctx context.Context, key streamKey) (*knownStream
 
 // exchange sends an entry. Its failure may concern only its group, so only this append then avoids the node.
 func (p *pendingAppend) exchange(ctx context.Context, token string, e *entry) (entryResult, *Error) {
+	isLocate := e.operation == entryLocateField
+	observed := p.route.client.observe(ctx, e.operationName(), p.stream.basin, p.stream.name, isLocate)
 	admitted, failure := p.admit(ctx, e)
+	observed.leaveQueue()
 	if failure != nil {
 		e.release()
+		if failure.isClientTimeout() {
+			next, _ := p.route.pick()
+			failure.nameWait(awaitedRoom, next.address)
+		}
+		observed.end("", failure)
 		return entryResult{}, failure
 	}
 	e.permit = admitted
@@ -132,6 +140,7 @@ func (p *pendingAppend) exchange(ctx context.Context, token string, e *entry) (e
 	}
 	result, failure := settings.node.multiplexer.exchange(p.route, settings, e, p.retries.attemptTimeout())
 	admitted.release(failure)
+	observed.end(settings.node.address, failure)
 	p.failedNode = nil
 	if failure != nil && failure.dependsOnNode() {
 		p.failedNode = settings.node

@@ -31,6 +31,8 @@ type appendSession struct {
 	hasSent  bool
 	// True if the session ends once its batches are acknowledged, to move to the leader or its worker.
 	isLeaving bool
+	// One for each batch in flight, if there is a hook. The first one includes the start of the session.
+	observations []*observation
 }
 
 // runSession sends batches to one node. It returns nil if the session ended with no batch in flight.
@@ -41,10 +43,12 @@ func (p *Producer) runSession(ctx context.Context, retries *retrier) *Error {
 	}
 	defer a.close()
 	s := &appendSession{Producer: p, attempt: a, timeout: retries.attemptTimeout()}
+	a.operation = operationAppend
+	s.observeBatch()
 	a.watchdog.start(s.timeout, transfer{})
 	call, err := millracepb.NewRecordServiceClient(a.conn).AppendSession(a.ctx)
 	if err != nil {
-		return a.failed(err, false)
+		return s.failed(err, false)
 	}
 	s.call = call
 	senderDone := make(chan struct{})
@@ -59,7 +63,7 @@ func (p *Producer) runSession(ctx context.Context, retries *retrier) *Error {
 	if acks > 0 && s.inFlight == 0 && (err == io.EOF || status.Code(err) == codes.Canceled) {
 		return nil
 	}
-	failure = a.failed(err, s.inFlight > 0)
+	failure = s.failed(err, s.inFlight > 0)
 	if acks > 0 && s.inFlight == 0 {
 		// No record is affected. If the cause lasts, it fails the next session.
 		return nil
@@ -69,6 +73,38 @@ func (p *Producer) runSession(ctx context.Context, retries *retrier) *Error {
 	for _, each := range p.batches[:s.inFlight] {
 		each.mayBeStored = each.mayBeStored || !failure.NoEffect
 		each.isUnanswered = each.isUnanswered || isAbandoned(failure.cause)
+	}
+	return failure
+}
+
+// observeBatch starts the observation of the next batch. The caller holds the mutex, unless the sender has not started.
+func (s *appendSession) observeBatch() {
+	observed := s.stream.route.client.observe(s.attempt.parent, operationAppend, s.stream.basin, s.stream.name, false)
+	if observed != nil {
+		s.observations = append(s.observations, observed)
+	}
+}
+
+// reportOldest reports the success of the oldest batch in flight.
+func (s *appendSession) reportOldest() {
+	if s.stream.route.client.config.OnAttempt == nil {
+		return
+	}
+	var oldest *observation
+	s.mutex.Lock()
+	if s.inFlight > 0 {
+		oldest = s.observations[0]
+		s.observations = s.observations[1:]
+	}
+	s.mutex.Unlock()
+	oldest.end(s.attempt.node.address, nil)
+}
+
+// failed describes the failure of the session, and reports it for each batch in flight. The sender must not be running.
+func (s *appendSession) failed(err error, wasSent bool) *Error {
+	failure := s.attempt.failed(err, wasSent)
+	for _, observed := range s.observations {
+		observed.end(s.attempt.node.address, failure)
 	}
 	return failure
 }
@@ -112,7 +148,9 @@ func (s *appendSession) nextRequest() (request *encodedAppend, isLeaving bool) {
 	rest := &millracepb.AppendRequest{
 		Writer: next.writer, MatchSeqNum: next.matchSeqNum, FencingToken: s.options.FencingToken,
 	}
-	if !s.hasSent {
+	if s.hasSent {
+		s.observeBatch()
+	} else {
 		rest.Basin, rest.Stream, rest.StreamId = s.stream.basin, s.stream.name, s.streamID
 	}
 	if s.inFlight == 0 {
@@ -151,6 +189,7 @@ func (s *appendSession) receiveAcks(retries *retrier) (int, error) {
 		if err := s.call.RecvMsg(&response); err != nil {
 			return acks, err
 		}
+		s.reportOldest()
 		s.attempt.recordProgress(retries)
 		s.attempt.recordLeader(response.Leader)
 		canMoveToWorker := s.attempt.recordWorker(hintedWorker(response.WorkerHint))

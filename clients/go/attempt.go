@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/types/descriptorpb"
 
 	"millrace.example/clients/go/millracepb"
 )
@@ -62,6 +63,10 @@ type attempt struct {
 	ctx      context.Context
 	cancel   context.CancelCauseFunc
 	watchdog *watchdog
+	// It is empty for a shared call, whose entries have their own.
+	operation string
+	// It is nil once the attempt has been reported.
+	observation *observation
 }
 
 // begin gets the credentials, and chooses the node and the connection. With mayLeave, the attempt ends when a monitor
@@ -110,6 +115,7 @@ func (r *route) beginOn(ctx context.Context, conn *connection, settings callSett
 	if settings.isLeader {
 		pairs = append(pairs, "millrace-routed", "1")
 	}
+	r.latestNode.Store(settings.node)
 	a := &attempt{path: path{r, settings.node, conn}, parent: ctx}
 	a.ctx, a.cancel = context.WithCancelCause(metadata.AppendToOutgoingContext(ctx, pairs...))
 	a.watchdog = &watchdog{conn: conn, onExpiry: func() { a.cancel(errTimeout) }}
@@ -141,12 +147,14 @@ func (r *route) secrets(ctx context.Context) (secrets, *Error) {
 func (a *attempt) invoke(
 	timeout time.Duration, method string, request, response any, options ...grpc.CallOption,
 ) *Error {
+	a.describe(method, request)
 	a.watchdog.start(timeout, unaryTransfer(request))
 	var sentTo peer.Peer
 	options = append(slices.Clip(options), grpc.Peer(&sentTo))
 	if err := a.conn.Invoke(a.ctx, method, request, response, options...); err != nil {
 		return a.failed(err, sentTo.Addr != nil)
 	}
+	a.report(nil)
 	switch response := response.(type) {
 	case *millracepb.LocateResponse:
 		a.route.setLeader(response.Leader)
@@ -159,8 +167,43 @@ func (a *attempt) invoke(
 	return nil
 }
 
+// describe names the attempt's operation, and starts to observe it. A Ping is not the application's request.
+func (a *attempt) describe(method string, request any) {
+	a.operation = method[strings.LastIndexByte(method, '/')+1:]
+	client := a.route.client
+	if client.config.OnAttempt == nil || method == millracepb.RecordService_Ping_FullMethodName {
+		return
+	}
+	if encoded, ok := request.(*encodedAppend); ok {
+		request = encoded.rest
+	}
+	var basin, stream string
+	if named, ok := request.(streamRequest); ok && named.GetStream() != "" {
+		basin = named.GetBasin()
+		stream = named.GetStream()
+	}
+	isReadOnly := a.operation == "Subscribe" ||
+		idempotencyLevel(method, request) == descriptorpb.MethodOptions_NO_SIDE_EFFECTS
+	a.observation = client.observe(a.parent, a.operation, basin, stream, isReadOnly)
+}
+
+// A streamRequest is a message that can name a stream.
+type streamRequest interface {
+	GetBasin() string
+	GetStream() string
+}
+
+// report passes the first result of the attempt to the hook.
+func (a *attempt) report(failure *Error) {
+	if a.observation != nil {
+		a.observation.end(a.node.address, failure)
+		a.observation = nil
+	}
+}
+
 // recordProgress records a response in a session, which may leave its node again if it had reached suspicionsMax.
 func (a *attempt) recordProgress(retries *retrier) {
+	a.report(nil)
 	if retries.failures.suspicions == suspicionsMax {
 		a.conn.watchers.add(a)
 	}
@@ -190,8 +233,20 @@ func (a *attempt) explain(err error) error {
 	return err
 }
 
-// failed describes the failure of the attempt, and blames the node unless the caller's context has ended.
+// failed describes and reports the failure of the attempt.
 func (a *attempt) failed(err error, wasSent bool) *Error {
+	// Blaming the node can change the state of the connection.
+	awaited := awaitedFor(a.operation, a.conn)
+	failure := a.blame(err, wasSent)
+	if failure.isClientTimeout() {
+		failure.nameWait(awaited, a.node.address)
+	}
+	a.report(failure)
+	return failure
+}
+
+// blame describes the failure of the call, and blames the node unless the caller's context has ended.
+func (a *attempt) blame(err error, wasSent bool) *Error {
 	if a.parent.Err() != nil {
 		return contextError(a.parent.Err(), !wasSent)
 	}
@@ -209,6 +264,9 @@ func (a *attempt) failed(err error, wasSent bool) *Error {
 }
 
 func (a *attempt) close() {
+	if a.observation != nil {
+		a.report(contextError(context.Canceled, false))
+	}
 	a.conn.watchers.remove(a)
 	a.watchdog.stop()
 	a.cancel(nil)

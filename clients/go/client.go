@@ -65,8 +65,13 @@ type Config struct {
 	// Logger receives a warning while retries last longer than an election, and a debug record for each other retry.
 	// The default is [slog.Default].
 	Logger *slog.Logger
+	// OnAttempt is called when an attempt has ended, for metrics and traces. It gets the context of the call, which may
+	// have ended. Producers and subscriptions work in the background, so their contexts have no values of a caller.
+	//
+	// The function is called concurrently, before the call retries or returns. It must not block.
+	OnAttempt func(context.Context, Attempt)
 	// DialOptions are added to those of each connection, for example to install interceptors. Small appends share a
-	// streaming call, which has neither the values nor the metadata of their contexts.
+	// streaming call, which has neither the values nor the metadata of their contexts. OnAttempt sees each of them.
 	DialOptions []grpc.DialOption
 }
 

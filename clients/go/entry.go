@@ -148,6 +148,13 @@ func (e *entry) encode(out []byte, timeoutMs uint32) []byte {
 	return append(encodeLength(out, entryKeyField, len(e.encryptionKey)), e.encryptionKey...)
 }
 
+func (e *entry) operationName() string {
+	if e.operation == entryLocateField {
+		return operationLocate
+	}
+	return operationAppend
+}
+
 // isAnsweredBy reports whether a result is a success of the entry's operation.
 func (e *entry) isAnsweredBy(result entryResult) bool {
 	if e.operation == entryLocateField {

@@ -84,6 +84,7 @@ func (b *batch) finish() {
 
 // A Ticket is the pending result of one record.
 type Ticket struct {
+	route *route
 	batch *batch
 	index int
 }
@@ -101,7 +102,7 @@ func (t Ticket) Wait(ctx context.Context) (uint64, error) {
 	select {
 	case <-t.batch.done:
 	default:
-		return 0, contextError(ctx.Err(), false)
+		return 0, t.route.waitError(ctx, false, awaitedAck)
 	}
 	if t.batch.err != nil {
 		return 0, t.batch.err
@@ -148,7 +149,7 @@ func (p *Producer) Send(ctx context.Context, record Record) (Ticket, error) {
 		select {
 		case <-oldest.done:
 		case <-ctx.Done():
-			return Ticket{}, contextError(ctx.Err(), true)
+			return Ticket{}, p.stream.route.waitError(ctx, true, awaitedRoom)
 		}
 	}
 }
@@ -180,7 +181,7 @@ func (p *Producer) tryAdd(record Record, size int) (Ticket, *batch, error) {
 	last.recordsCount++
 	last.meteredBytes += size
 	p.bufferBytes += size
-	return Ticket{last, last.recordsCount - 1}, nil, nil
+	return Ticket{p.stream.route, last, last.recordsCount - 1}, nil, nil
 }
 
 // Flush waits until all records sent so far are durable, or returns the error that stopped the producer.
@@ -195,7 +196,7 @@ func (p *Producer) Flush(ctx context.Context) error {
 				return nil
 			}
 		case <-ctx.Done():
-			return contextError(ctx.Err(), false)
+			return p.stream.route.waitError(ctx, false, awaitedAck)
 		}
 	}
 	p.mutex.Lock()
@@ -219,7 +220,7 @@ func (p *Producer) Close(ctx context.Context) error {
 		return p.err
 	}
 	// The context has ended first.
-	failure := contextError(ctx.Err(), p.err.NoEffect)
+	failure := p.stream.route.waitError(ctx, p.err.NoEffect, awaitedAck)
 	failure.retry = p.err.retry
 	return failure
 }

@@ -147,6 +147,7 @@ func (r *reader) runSession(ctx context.Context) *Error {
 		return failure
 	}
 	defer a.close()
+	a.describe(millracepb.RecordService_ReadSession_FullMethodName, r.request)
 	a.watchdog.start(r.retries.attemptTimeout(), download)
 	call, err := millracepb.NewRecordServiceClient(a.conn).ReadSession(a.ctx, r.request)
 	if err != nil {
@@ -156,6 +157,7 @@ func (r *reader) runSession(ctx context.Context) *Error {
 	isForwarded := false
 	for isFirst := true; ; isFirst = false {
 		if err := call.RecvMsg(&response); err == io.EOF && !r.isEndless {
+			a.report(nil)
 			r.isComplete = true
 			return nil
 		} else if err != nil {

@@ -25,6 +25,8 @@ type route struct {
 	leader        atomic.Pointer[string]
 	// The worker that ran the stream's shard at the last hint.
 	worker atomic.Value
+	// The node of the latest call, which a timeout names.
+	latestNode atomic.Pointer[node]
 }
 
 func (r *route) setLeader(address string) {
@@ -102,7 +104,7 @@ func (r *route) NewStream(
 	session, err := a.conn.NewStream(a.ctx, description, method, options...)
 	if err != nil {
 		finish()
-		return nil, a.failed(err, false)
+		return nil, a.blame(err, false)
 	}
 	return session, nil
 }
@@ -140,6 +142,9 @@ func finalError(ctx context.Context, last *Error, mayHaveEffect bool) *Error {
 	result := last.afterAttempts(mayHaveEffect)
 	if last.Retryable && ctx.Err() != nil {
 		result.cause = ctx.Err()
+		if result.cause == context.DeadlineExceeded && !last.isClientTimeout() && last.node != "" {
+			result.nameWait(awaitedRetry, last.node)
+		}
 	}
 	return result
 }

@@ -48,7 +48,7 @@ func (r *safeRetry) run(ctx context.Context) (Ack, *Error) {
 	case r.turn <- struct{}{}:
 		defer func() { <-r.turn }()
 	case <-ctx.Done():
-		return Ack{}, contextError(ctx.Err(), false)
+		return Ack{}, r.stream.route.waitError(ctx, false, "the end of a concurrent retry at")
 	}
 	for len(r.batches) > 0 {
 		pending := r.stream.newAppend(r.batches[0])

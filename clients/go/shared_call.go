@@ -163,7 +163,7 @@ func (c *sharedCall) end(err error) {
 	if !c.isBusy() {
 		return
 	}
-	failure := c.attempt.failed(err, true)
+	failure := c.attempt.blame(err, true)
 	switch {
 	case c.attempt.parent.Err() != nil:
 		failure = &Error{Code: ErrClosed, Message: "the client is closed"}
@@ -268,6 +268,9 @@ func (c *sharedCall) timeoutMs(e *entry, now time.Time) uint32 {
 func (c *sharedCall) fail(e *entry, failure *Error) {
 	e.failure = failure.afterAttempts(!failure.NoEffect && e.id < c.sentCount)
 	e.failure.node = c.attempt.node.address
+	if failure.isClientTimeout() {
+		e.failure.nameWait(awaitedFor(e.operationName(), c.attempt.conn), e.failure.node)
+	}
 	c.finish(e)
 }
 

@@ -89,8 +89,8 @@ func (c *Client) Consume(ctx context.Context, basin, consumer string, options Su
 // is called, so do not move events into an unbounded queue.
 func (s *Subscription) Next(ctx context.Context) (Event, error) {
 	for s.ctx.Err() == nil {
-		if err := ctx.Err(); err != nil {
-			return Event{}, contextError(err, true)
+		if ctx.Err() != nil {
+			return Event{}, s.route.waitError(ctx, true, awaitedEvents)
 		}
 		var event Event
 		var ok bool
@@ -161,7 +161,7 @@ func (s *Subscription) open(ctx context.Context) (*Subscription, error) {
 		return nil, s.err()
 	case <-ctx.Done():
 		s.end(nil)
-		return nil, contextError(ctx.Err(), true)
+		return nil, s.route.waitError(ctx, true, "the start of a subscription at")
 	}
 }
 
@@ -234,6 +234,7 @@ func (s *Subscription) runSession(memberID string) *Error {
 		return failure
 	}
 	defer a.close()
+	a.describe(millracepb.SubscriptionService_Subscribe_FullMethodName, s.request)
 	a.watchdog.start(s.retries.attemptTimeout(), download)
 	request := proto.CloneOf(s.request)
 	request.MemberId = memberID

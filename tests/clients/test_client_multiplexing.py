@@ -257,7 +257,7 @@ def test_first_appends_overtake_those_that_wait_for_the_bucket(stack, connect, t
     basin = account.create_basin(config)
     other = account.create_basin(AUTO_CREATION)
     basin.create_stream({"storage_class": "native"}, "native")
-    client = connect(server.target, basin, "--retry-secs", "600")
+    client = connect(server.target, basin, "--retry-secs", "600", "--log-attempts")
     assert client.run("append standard standard a") == [0]
     may_upload = threading.Event()
     stack.callback(may_upload.set)
@@ -268,8 +268,8 @@ def test_first_appends_overtake_those_that_wait_for_the_bucket(stack, connect, t
     time.sleep(1)
     assert client.run("append native native a") == [0]
     assert len(client.lines) == 3
-    # In the order of the calls, all locates of the backlog would have been sent by now.
-    assert requests_count(basin, "tail") < 10_000
+    # In the order of the calls, nearly all locates of the backlog would have had an attempt by now.
+    assert len({line.split(",")[1] for line in client.log if line.startswith("attempt,")}) < 10_000
 
 
 @http_clients

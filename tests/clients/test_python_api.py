@@ -656,3 +656,15 @@ async def test_handler_that_blocks_the_event_loop_does_not_stop_the_heartbeats(a
             await is_done.wait()
             member.cancel()
             await asyncio.wait([member])
+
+
+async def test_exception_of_the_hook_is_logged_and_fails_no_call(stream, caplog):
+    def fail(attempt):
+        raise ValueError(attempt.operation)
+
+    async with connect(stream, on_attempt=fail) as handle:
+        await handle.append("a")
+        assert await texts(handle.read()) == ["a"]
+    assert all(f"ValueError: {operation}" in caplog.text for operation in ("Append", "ReadSession"))
+    with pytest.raises(millrace.Error, match="on_attempt must be a function that is not async"):
+        millrace.Client(on_attempt=texts)

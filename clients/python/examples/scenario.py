@@ -3,6 +3,7 @@
 import argparse
 import asyncio
 import contextlib
+import contextvars
 import datetime
 import functools
 import logging
@@ -20,6 +21,7 @@ import millrace
 
 COMMAND = re.compile(r"(fail|retry|panic|crash|sleep|gate):(\d+)(?::(\d+))?")
 """A record that controls the handler. docs/contributors/client-rules.md lists them."""
+CALL_ID = contextvars.ContextVar("CALL_ID", default="")
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -29,6 +31,7 @@ def parse_arguments() -> argparse.Namespace:
         parser.add_argument(f"--{name}")
     parser.add_argument("--token-file", type=pathlib.Path)
     parser.add_argument("--no-routing", action="store_true", help="ignored, because this client never routes")
+    parser.add_argument("--log-attempts", action="store_true")
     parser.add_argument("--commit-timeout-secs", type=int)
     parser.add_argument("--batch-records-max", type=int)
     parser.add_argument("--gate", type=pathlib.Path, help="the file for which the record `gate:MS` waits")
@@ -122,6 +125,7 @@ class Calls:
             call = self._retry(name)
         else:
             call = self._append(*words) if verb == "append" else self._produce(*words)
+        CALL_ID.set(name)
         self._tasks[name] = asyncio.create_task(call)
         self._tasks[name].add_done_callback(functools.partial(self._print_result, name))
 
@@ -318,6 +322,13 @@ async def run(consumer: millrace.Consumer, arguments: argparse.Namespace) -> Non
     )
 
 
+def log_attempt(attempt: millrace.Attempt) -> None:
+    names = [name or "" for name in (attempt.basin, attempt.stream, attempt.node)]
+    result = f"{attempt.error.outcome}/{attempt.error.code}" if attempt.error else "ok"
+    times = [str(int(1e6 * seconds)) for seconds in (attempt.start, attempt.duration, attempt.queue_time)]
+    sys.stderr.write(",".join(["attempt", CALL_ID.get(), attempt.operation, *names, result, *times]) + "\n")
+
+
 def read_token(path: pathlib.Path) -> str:
     if (token := path.read_text()) == "signed out":
         raise millrace.SignedOut
@@ -331,6 +342,7 @@ async def main(arguments: argparse.Namespace) -> None:
         ca_file=arguments.ca,
         retry_time=arguments.retry_secs,
         silence_time=arguments.silence_ms / 1000,
+        on_attempt=log_attempt if arguments.log_attempts else None,
     ) as client:
         basin = client.basin(arguments.basin)
         if arguments.mode == "produce":

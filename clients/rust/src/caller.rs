@@ -1,5 +1,6 @@
 //! Retries: when to repeat a request, how long to wait, and which node to avoid.
 
+use std::collections::VecDeque;
 use std::fmt;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
@@ -8,6 +9,7 @@ use http::{HeaderMap, HeaderValue};
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Response, Status};
 
+use crate::attempt::{Dispatch, Observation, Observer, operation};
 use crate::backoff::Backoff;
 use crate::channel::{Channel, Destination};
 use crate::config::Token;
@@ -51,6 +53,7 @@ pub(crate) struct Caller {
     pub(crate) admission: Arc<Admission>,
     pub(crate) headers: HeaderMap,
     pub(crate) on_retry: Option<RetryHook>,
+    pub(crate) observer: Option<Arc<Observer>>,
 }
 
 /// The application's function that is called before each retry.
@@ -72,6 +75,9 @@ impl Caller {
             idempotency,
             backoff: Backoff::new(self.retry_time),
             log: RetryLog::default(),
+            operation: "",
+            observations: VecDeque::new(),
+            dispatch: None,
             node: None,
             connection: Weak::new(),
             transfer: Transfer::SMALL,
@@ -106,6 +112,12 @@ pub(crate) struct Attempts {
     idempotency: Idempotency,
     backoff: Backoff,
     log: RetryLog,
+    /// The operation of the current attempt.
+    operation: &'static str,
+    /// The unreported requests of the current call, oldest first. Only the session of a producer has several.
+    observations: VecDeque<Observation>,
+    /// Gets the node of an observed attempt.
+    dispatch: Option<Dispatch>,
     /// The node of the current attempt.
     node: Option<Arc<Node>>,
     /// The connection of the current attempt.
@@ -175,17 +187,65 @@ impl Attempts {
     }
 
     /// Starts an attempt. It connects first, so that a timeout of the attempt implies that the request was sent.
-    pub(crate) async fn connect(&mut self) -> Result<Channel> {
+    pub(crate) async fn connect(&mut self, operation: &'static str) -> Result<Channel> {
+        self.begin_call(operation);
         let destination = self.choose_destination().await?;
         Ok(destination.channel(Arc::clone(&self.caller.token), self.caller.headers.clone()))
     }
 
-    /// Like [`Self::connect`], for a caller that has the value of the `authorization` header.
+    /// Like [`Self::connect`], for an append that has the value of the `authorization` header.
     pub(crate) async fn connect_with(&mut self, token: Option<HeaderValue>) -> Result<Channel> {
+        self.begin_call(operation::APPEND);
         Ok(self.choose_destination().await?.channel_with(token, self.caller.headers.clone()))
     }
 
-    /// Like [`Self::connect`], for an attempt that needs no call of its own.
+    /// Starts an attempt that needs no call of its own. The caller must end the observation.
+    pub(crate) fn begin(&mut self, operation: &'static str) -> Option<Observation> {
+        self.operation = operation;
+        // A `Ping` is not the application's request.
+        let observer = self.caller.observer.as_ref().filter(|_| operation != operation::PING)?;
+        let is_read_only = self.idempotency == Idempotency::ReadOnly || operation == operation::LOCATE;
+        let observation = observer.observe(operation, is_read_only);
+        self.dispatch = Some(observation.dispatch.clone());
+        Some(observation)
+    }
+
+    fn begin_call(&mut self, operation: &'static str) {
+        self.observations.clear();
+        let observation = self.begin(operation);
+        self.observations.extend(observation);
+    }
+
+    /// Observes a further batch in the current session.
+    pub(crate) fn observe_batch(&mut self) {
+        if let Some(observer) = &self.caller.observer
+            && let Some(node) = &self.node
+        {
+            let observation = observer.observe(operation::APPEND, false);
+            observation.dispatch.record(address_of(node));
+            self.observations.push_back(observation);
+        }
+    }
+
+    /// Reports the failure of the current attempt, unless that has happened already. A timeout then names its wait.
+    pub(crate) fn fail(&mut self, error: Error) -> Error {
+        let error = match &self.node {
+            Some(node) => error.naming_wait(Awaited(self.operation), address_of(node)),
+            None => error,
+        };
+        self.observations.drain(..).for_each(|observation| observation.end(Some(&error)));
+        error
+    }
+
+    /// Returns the error of an entry that has expired in the queue, and makes it final.
+    pub(crate) fn expire_queued(&mut self) -> Error {
+        self.backoff = Backoff::new(Duration::ZERO);
+        let next = self.caller.router.choose(&lock(&self.caller.route), &mut self.tried);
+        let error = Error::timeout(self.caller.retry_time).with_outcome(Outcome::NoEffect).sparing_node();
+        error.naming_wait("room behind its earlier requests to", address_of(&next))
+    }
+
+    /// Chooses the node and the connection of an attempt that has begun.
     pub(crate) async fn choose_destination(&mut self) -> Result<Destination> {
         let (node, is_leader, worker) = {
             let route = lock(&self.caller.route);
@@ -194,11 +254,16 @@ impl Attempts {
             (node, is_leader, route.worker)
         };
         self.node = Some(Arc::clone(&node));
+        if let Some(dispatch) = self.dispatch.take() {
+            dispatch.record(address_of(&node));
+        }
         let steered = worker.and_then(|worker| node.pool.steered(worker));
         let is_steered = steered.is_some();
         let connection = match steered {
             Some(steered) => steered,
-            None if self.may_leave() => liveness::connect(&self.caller.router, &node).await?,
+            None if self.may_leave() => liveness::connect(&self.caller.router, &node)
+                .await
+                .map_err(|error| error.naming_wait("a connection to", address_of(&node)))?,
             None => node.pool.connection().await?,
         };
         self.set_connection(&connection);
@@ -213,11 +278,6 @@ impl Attempts {
         self.connection = Arc::downgrade(connection);
     }
 
-    /// Makes the next failure final.
-    pub(crate) const fn end_retries(&mut self) {
-        self.backoff = Backoff::new(Duration::ZERO);
-    }
-
     /// Sets the route of later attempts.
     pub(crate) fn set_route(&mut self, route: Arc<Mutex<Route>>) {
         self.caller.route = route;
@@ -225,6 +285,9 @@ impl Attempts {
 
     /// Records that the current attempt has received a successful response.
     pub(crate) fn record_progress(&mut self) {
+        if let Some(observation) = self.observations.pop_front() {
+            observation.end(None);
+        }
         self.node.iter().for_each(|node| node.record_success());
         self.backoff.reset();
         self.log.record_progress();
@@ -272,6 +335,7 @@ impl Attempts {
 
     /// Records a failed attempt, and waits for the next one. Returns `error` if there must be none.
     pub(crate) async fn retry(&mut self, error: Error) -> Result<()> {
+        let error = self.fail(error);
         self.failures_count = self.failures_count.saturating_add(1);
         let node = self.node.take();
         if let Some(node) = node.as_ref().filter(|_| error.is_node_failure()) {
@@ -286,7 +350,7 @@ impl Attempts {
             self.tried.extend(node.clone());
         }
         let Some(delay) = self.next_delay(&error) else { return Err(error) };
-        self.log.record_retry(node.as_ref().map_or("", |node| node.pool.address.authority.as_str()), &error);
+        self.log.record_retry(node.as_deref().map_or("", address_of), &error);
         if let Some(RetryHook(hook)) = &self.caller.on_retry {
             hook(&error);
         }
@@ -301,7 +365,7 @@ impl Attempts {
     {
         let mut outcome = Outcome::NoEffect;
         loop {
-            let result = match self.connect().await {
+            let result = match self.connect(operation::of_request::<R>()).await {
                 Ok(channel) => self.watchdog().guard(Box::pin(rpc(channel, request.clone()))).await,
                 Err(error) => Err(error),
             };
@@ -310,7 +374,7 @@ impl Attempts {
                     self.record_progress();
                     return Ok(response.into_inner());
                 }
-                Err(error) => error,
+                Err(error) => self.fail(error),
             };
             if error.outcome() == Outcome::Unknown && self.idempotency != Idempotency::ReadOnly {
                 outcome = Outcome::Unknown;
@@ -335,6 +399,25 @@ impl Attempts {
         let is_expired = error.code() == ErrorCode::Authn && matches!(*self.caller.token, Token::Source(_));
         error.is_retryable() || is_bad_hint || (is_expired && std::mem::take(&mut self.may_refresh_token))
     }
+}
+
+/// What an attempt of an operation waits for. The address of a node follows the text.
+struct Awaited(&'static str);
+
+impl fmt::Display for Awaited {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.0 {
+            operation::APPEND => f.write_str("the acknowledgement of an append from"),
+            operation::LOCATE => f.write_str("the location of a stream from"),
+            operation::READ | operation::READ_SESSION => f.write_str("records from"),
+            operation::SUBSCRIBE => f.write_str("events from"),
+            other => write!(f, "the response to {other} from"),
+        }
+    }
+}
+
+fn address_of(node: &Node) -> &str {
+    node.pool.address.authority.as_str()
 }
 
 /// Later attempts get their whole timeout, so that false suspicions cannot prevent progress.

@@ -10,6 +10,7 @@ use http_body_util::Full;
 use tonic::body::Body;
 
 use crate::access_token::{Scope, TokenOptions};
+use crate::attempt::{Attempt, Observer};
 use crate::basin::BasinClient;
 use crate::caller::{Caller, Idempotency, RetryHook};
 use crate::channel::{Channel, HttpBody};
@@ -51,6 +52,7 @@ pub struct ClientBuilder {
     retry_time: Duration,
     silence_time: Duration,
     on_retry: Option<RetryHook>,
+    observer: Option<Arc<Observer>>,
 }
 
 impl ClientBuilder {
@@ -105,6 +107,23 @@ impl ClientBuilder {
         Self { on_retry: Some(RetryHook(Arc::new(hook))), ..self }
     }
 
+    /// Sets a function that is called when an attempt has ended, for metrics and traces. It must not block.
+    ///
+    /// It runs within the future of the call, so it sees the caller's `tracing` span and task-local values. That
+    /// includes an attempt that ends because the future is dropped. Producers, commits and the renewals of leases have
+    /// tasks of their own.
+    ///
+    /// ```
+    /// let builder = millrace_client::Client::builder(["http://127.0.0.1:8080"]).on_attempt(|attempt| {
+    ///     if attempt.duration.as_millis() > 50 {
+    ///         eprintln!("{} at {:?} took {:?}", attempt.operation, attempt.node, attempt.duration);
+    ///     }
+    /// });
+    /// ```
+    pub fn on_attempt(self, hook: impl Fn(&Attempt) + Send + Sync + 'static) -> Self {
+        Self { observer: Some(Observer::new(hook)), ..self }
+    }
+
     /// Creates the client. It connects when it is first used.
     ///
     /// # Errors
@@ -137,6 +156,7 @@ impl ClientBuilder {
             admission: Arc::default(),
             headers: HeaderMap::new(),
             on_retry: self.on_retry,
+            observer: self.observer,
         };
         Ok(Client { caller })
     }
@@ -169,6 +189,7 @@ impl Client {
             retry_time: RETRY_TIME,
             silence_time: SILENCE_TIME,
             on_retry: None,
+            observer: None,
         }
     }
 

@@ -43,6 +43,7 @@ async fn refresh(router: Arc<Router>, token: Arc<Token>) -> bool {
         admission: Arc::default(),
         headers: HeaderMap::new(),
         on_retry: None,
+        observer: None,
     };
     let mut attempts = caller.attempts(Idempotency::ReadOnly).with_timeout(TIMEOUT);
     let rpc = |channel, request| async move { RecordServiceClient::new(channel).ping(request).await };

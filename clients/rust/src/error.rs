@@ -138,6 +138,8 @@ struct Cause {
     io_kind: Option<io::ErrorKind>,
     is_suspicion: bool,
     spares_node: bool,
+    /// True once the message states what the client was waiting for.
+    names_wait: bool,
     retry: Option<Arc<dyn Retry>>,
 }
 
@@ -163,6 +165,7 @@ impl Cause {
             io_kind: None,
             is_suspicion: false,
             spares_node: false,
+            names_wait: false,
             retry: None,
         }
     }
@@ -307,6 +310,21 @@ impl Error {
 
     pub(crate) fn closed(message: &str) -> Self {
         Self::new(Cause::new(ErrorKind::Closed, message), Outcome::Unknown, false)
+    }
+
+    pub(crate) fn aborted() -> Self {
+        let cause = Cause { code: ErrorCode::Aborted, ..Cause::new(ErrorKind::Closed, "the request was dropped") };
+        Self::new(cause, Outcome::Unknown, false)
+    }
+
+    /// Adds to the message of a timeout what the client was waiting for, unless it states that already.
+    pub(crate) fn naming_wait(mut self, awaited: impl fmt::Display, address: &str) -> Self {
+        if self.kind() == ErrorKind::Timeout && !self.cause.names_wait {
+            let cause = Arc::make_mut(&mut self.cause);
+            cause.message = format!("{}; the client was waiting for {awaited} {address}", cause.message);
+            cause.names_wait = true;
+        }
+        self
     }
 
     pub(crate) const fn with_outcome(mut self, outcome: Outcome) -> Self {

@@ -144,6 +144,8 @@ codes! {
     RequestTooLarge = "request_too_large";
     /// The producer, subscription or lease has been stopped.
     Closed = "closed";
+    /// The caller has dropped the request. Only an [`Attempt`](crate::Attempt) has this code.
+    Aborted = "aborted";
     /// The server sent a code that this version of the client does not know.
     Unrecognized = "unrecognized";
 }

@@ -6,6 +6,7 @@
 
 mod access_token;
 mod appender;
+mod attempt;
 mod backoff;
 mod basin;
 mod caller;
@@ -65,6 +66,7 @@ pub use tokio_rustls::rustls;
 pub use tonic;
 
 pub use self::access_token::{Names, Scope, TokenOptions};
+pub use self::attempt::Attempt;
 pub use self::backoff::Backoff;
 pub use self::basin::BasinClient;
 #[cfg(feature = "raw")]

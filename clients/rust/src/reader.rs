@@ -10,6 +10,7 @@ use futures_util::{Stream, StreamExt as _};
 use http::HeaderValue;
 use tonic::Streaming;
 
+use crate::attempt::operation;
 use crate::caller::{Attempts, Idempotency};
 use crate::channel::Channel;
 use crate::error::{Error, ErrorDetail, Outcome, Result};
@@ -283,7 +284,7 @@ impl ReaderState {
             self.stream_id = location.stream_id;
         }
         while !self.remaining.is_exhausted() {
-            let error = match self.receive().await {
+            let error = match self.receive().await.map_err(|error| self.attempts.fail(error)) {
                 Ok(Some(response)) => {
                     self.remaining.advance(&response.records)?;
                     if let Some(tail) = response.tail.filter(|_| response.records.is_empty()) {
@@ -293,7 +294,10 @@ impl ReaderState {
                     return Ok(Some(ReadBatch::from_proto(response)));
                 }
                 Ok(None) if self.remaining.is_endless() => Error::ended_early(),
-                Ok(None) => break,
+                Ok(None) => {
+                    self.attempts.record_progress();
+                    break;
+                }
                 Err(error) if self.remaining.is_at_tail(&error) => break,
                 Err(error) => error,
             };
@@ -324,7 +328,7 @@ impl ReaderState {
     }
 
     async fn open(&mut self) -> Result<Session> {
-        let mut service = service(self.attempts.connect().await?);
+        let mut service = service(self.attempts.connect(operation::READ_SESSION).await?);
         let request = self.remaining.request(&self.target, self.stream_id);
         let responses = self.attempts.watchdog().guard(service.read_session(request)).await?.into_inner();
         Ok(Session { responses, is_forwarded: None })

@@ -31,7 +31,8 @@ pub struct StreamClient {
 
 impl StreamClient {
     pub(crate) fn new(caller: &Caller, basin: String, stream: String) -> Self {
-        let caller = Caller { route: Arc::default(), ..caller.clone() };
+        let observer = caller.observer.as_ref().map(|observer| observer.for_stream(&basin, &stream));
+        let caller = Caller { route: Arc::default(), observer, ..caller.clone() };
         Self { target: Target { caller, basin, stream }, appender: Arc::default() }
     }
 

@@ -30,6 +30,7 @@ use self::jobs::Jobs;
 use self::member::Member;
 pub use self::run::RunOptions;
 pub(crate) use self::run::run_member;
+use crate::attempt::operation;
 use crate::caller::{Attempts, Caller, Idempotency};
 use crate::config::EncryptionKey;
 use crate::discovery;
@@ -320,7 +321,7 @@ impl Session {
                     self.committer.member().update(Member::end_session);
                     self.attempts.retry(error).await?;
                 }
-                Some(Err(error)) => return Err(error.into_lost_subscription()),
+                Some(Err(error)) => return Err(self.attempts.fail(error).into_lost_subscription()),
                 // The old call stays open until the new one has replaced it, so that the member does not seem to die.
                 None => self.responses = Some(self.replace().await?),
             }
@@ -339,7 +340,8 @@ impl Session {
     async fn start(&mut self) -> Result<Streaming<SubscribeResponse>> {
         loop {
             let member_id = self.committer.member().update(|member| member.id().to_owned());
-            match self.call(SubscribeRequest { member_id: member_id.clone(), ..self.request.clone() }).await {
+            let request = SubscribeRequest { member_id: member_id.clone(), ..self.request.clone() };
+            match self.call(request).await.map_err(|error| self.attempts.fail(error)) {
                 Ok(responses) => {
                     self.attempts.record_progress();
                     // A single server may have restarted as a node of a cluster.
@@ -356,7 +358,7 @@ impl Session {
     }
 
     async fn call(&mut self, request: SubscribeRequest) -> Result<Streaming<SubscribeResponse>> {
-        let service = SubscriptionServiceClient::new(self.attempts.connect().await?);
+        let service = SubscriptionServiceClient::new(self.attempts.connect(operation::SUBSCRIBE).await?);
         let mut service = service.max_decoding_message_size(RESPONSE_BYTES_MAX);
         let mut responses = self.attempts.watchdog().guard(service.subscribe(request)).await?.into_inner();
         let first = receive(&self.attempts, &mut responses).await?;

@@ -1,5 +1,6 @@
 // Connects the client to standard input and output, for the fault tests that all of Millrace's clients share.
 
+import { AsyncLocalStorage } from "node:async_hooks";
 import { existsSync, readFileSync } from "node:fs";
 import { createInterface } from "node:readline";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -23,10 +24,12 @@ const NUMBER_FLAGS = [
 const options = Object.fromEntries([...TEXT_FLAGS, ...NUMBER_FLAGS].map((name) => [name, { type: "string" }]));
 // It is ignored, because this client never routes.
 options["no-routing"] = { type: "boolean" };
+options["log-attempts"] = { type: "boolean" };
 const { values: flags, positionals } = parseArgs({ options, allowPositionals: true });
 const number = (name, factor = 1) => flags[name] && Number(flags[name]) * factor;
 const print = (...words) => console.log(words.join(" "));
 const inputLines = () => createInterface({ input: process.stdin });
+const callIds = new AsyncLocalStorage();
 
 const client = new Client({
   endpoints: flags.endpoints,
@@ -35,9 +38,16 @@ const client = new Client({
   retryTimeMs: number("retry-secs", 1000),
   silenceTimeMs: number("silence-ms"),
   logger: { warn: (message) => console.error("WARN", message), info: (message) => console.error("INFO", message) },
+  onAttempt: flags["log-attempts"] && logAttempt,
 });
 const basin = client.basin(flags.basin);
 const key = { encryptionKey: flags.key };
+
+function logAttempt({ operation, basin, stream, node, error, startMs, durationMs, queueTimeMs }) {
+  const result = error ? `${error.outcome}/${error.code}` : "ok";
+  const times = [startMs, durationMs, queueTimeMs].map((timeMs) => Math.floor(1000 * timeMs));
+  console.error(["attempt", callIds.getStore(), operation, basin, stream, node, result, ...times].join(","));
+}
 
 function readToken() {
   const token = readFileSync(flags["token-file"], "utf8");
@@ -117,7 +127,7 @@ async function calls() {
   async function start(verb, id, ...words) {
     if (verb === "cancel") return stops.get(id).abort();
     try {
-      print("ack", id, await verbs[verb](id, ...words));
+      print("ack", id, await callIds.run(id, verbs[verb], id, ...words));
     } catch (error) {
       if (!(error instanceof MillraceError)) throw error;
       errors.set(id, error);

@@ -7,7 +7,8 @@
 import type { Admission } from "./admission.js";
 import { AttemptError, decoding } from "./errors.js";
 import { readBody, type Request, type Response } from "./http.js";
-import { doubled, Retrier, silenceError, TIMEOUT_MS_MAX } from "./retry.js";
+import { type Observation, observeRequest, operationOf, silenceError } from "./observation.js";
+import { doubled, Retrier, TIMEOUT_MS_MAX } from "./retry.js";
 import type { Route, Transport } from "./transport.js";
 import { Scope, throwIfAborted, within } from "./waiting.js";
 
@@ -58,6 +59,7 @@ export interface Attempt {
   route: Route;
   scope: Scope;
   startedAt: number;
+  observation?: Observation;
 }
 
 /** One request and its attempts. `receive` converts a successful response. Only the winning attempt stays open. */
@@ -126,7 +128,8 @@ export class HedgedRequest<Result> {
       release?.();
       throw caught;
     });
-    const attempt = { route, scope: new Scope(), startedAt: performance.now() };
+    const observation = observeRequest(this.transport.settings, this.plan, route.endpoint);
+    const attempt = { route, scope: new Scope(), startedAt: performance.now(), observation };
     const ended = this.#send(attempt).catch((caught: unknown) => failure.resolve(this.#recordFailure(attempt, caught)));
     this.#open.set(attempt, ended.finally(release));
     return (await within(failure.promise, this.#patienceMs, signal)) ?? this.#recordSilence(route);
@@ -145,6 +148,7 @@ export class HedgedRequest<Result> {
     const result = await this.receive(response, attempt);
     if (this.#success || !this.#open.has(attempt)) return;
     this.#success = { result };
+    attempt.observation?.end();
     if (pace) {
       pace.latencyMs = performance.now() - attempt.startedAt;
       pace.requestBytes = this.#requestBytes;
@@ -159,6 +163,7 @@ export class HedgedRequest<Result> {
     const error = caught instanceof AttemptError ? caught : new AttemptError("transport", String(caught), caught);
     const wasAbandoned = !this.#open.delete(attempt);
     if (wasAbandoned) return error;
+    attempt.observation?.end(error);
     attempt.scope.end();
     this.mayHaveEffect ||= error.mayHaveEffect;
     this.transport.report(attempt.route, error);
@@ -170,7 +175,7 @@ export class HedgedRequest<Result> {
   }
 
   #recordSilence(route: Route): AttemptError {
-    const error = silenceError(route, this.#patienceMs);
+    const error = silenceError(route.endpoint, this.#patienceMs, operationOf(this.plan));
     this.transport.report(route, error);
     this.#patienceMs = doubled(this.#patienceMs, TIMEOUT_MS_MAX + uploadMsMax(this.#requestBytes));
     return error;
@@ -178,6 +183,7 @@ export class HedgedRequest<Result> {
 
   #abandon(attempt: Attempt): void {
     this.#open.delete(attempt);
+    attempt.observation?.abandon();
     attempt.scope.end();
     this.mayHaveEffect = true;
   }

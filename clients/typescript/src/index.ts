@@ -2,6 +2,7 @@
 
 export type { Names, Scope, TokenOptions } from "./access.js";
 export type { Conditions } from "./append/writer.js";
+export type { Attempt } from "./attempt.js";
 export { Basin, Client } from "./client.js";
 export type { KeyOptions } from "./client.js";
 export type { BasinConfig, Compaction, StreamChanges, StreamConfig } from "./config.js";

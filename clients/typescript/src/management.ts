@@ -6,7 +6,8 @@
 import { Call, create } from "./call.js";
 import { AttemptError, decoding, MillraceError } from "./errors.js";
 import { type Headers, readBody, type Request } from "./http.js";
-import { Retrier, silenceError, TIMEOUT_MS_MAX } from "./retry.js";
+import { observeRequest, operationOf, silenceError } from "./observation.js";
+import { Retrier, TIMEOUT_MS_MAX } from "./retry.js";
 import type { Route, Transport } from "./transport.js";
 import { Scope, within } from "./waiting.js";
 
@@ -98,12 +99,15 @@ class Change<Body, Result> {
     const route = await this.transport.route(signal);
     const { timeLimitMs = TIMEOUT_MS_MAX } = this.plan;
     const attempt = new Scope();
+    const observation = observeRequest(this.transport.settings, this.plan, route.endpoint);
     try {
       const text = await within(this.#send(route, attempt.signal), timeLimitMs, signal);
-      if (text === undefined) throw silenceError(route, timeLimitMs);
+      if (text === undefined) throw silenceError(route.endpoint, timeLimitMs, operationOf(this.plan));
+      observation?.end();
       return text;
     } catch (caught) {
       const error = AttemptError.from(caught);
+      observation?.end(error);
       this.#mayHaveEffect ||= error.mayHaveEffect || signal.aborted;
       this.transport.report(route, error);
       throw error;

@@ -1,7 +1,7 @@
 // The decision whether to retry, the backoff, and the log of both (docs/contributors/client-rules.md).
 
-import { AttemptError } from "./errors.js";
-import type { Route, Transport } from "./transport.js";
+import type { AttemptError } from "./errors.js";
+import type { Transport } from "./transport.js";
 import { sleep } from "./waiting.js";
 
 /** Timeouts double up to this time. */
@@ -80,8 +80,4 @@ export class Retrier {
 
 export function doubled(timeoutMs: number, timeoutMsMax = TIMEOUT_MS_MAX): number {
   return Math.max(timeoutMs, Math.min(2 * timeoutMs, timeoutMsMax));
-}
-
-export function silenceError(route: Route, timeoutMs: number): AttemptError {
-  return new AttemptError("timeout", `${route.endpoint.url} has sent nothing for ${Math.round(timeoutMs)} ms`);
 }

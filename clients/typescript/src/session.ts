@@ -4,7 +4,8 @@ import { createParser, type EventSourceMessage } from "eventsource-parser";
 import { type Attempt, HedgedRequest, type RequestPlan } from "./call.js";
 import { AttemptError, decoding } from "./errors.js";
 import type { Headers, Response } from "./http.js";
-import { doubled, Retrier, silenceError, TIMEOUT_MS_MAX } from "./retry.js";
+import { operationOf, silenceError } from "./observation.js";
+import { doubled, Retrier, TIMEOUT_MS_MAX } from "./retry.js";
 import type { Route, Transport } from "./transport.js";
 import { onAbort, throwIfAborted, within } from "./waiting.js";
 
@@ -117,6 +118,6 @@ export class Sessions<Types> {
     if (result) return result;
     this.#timeoutMs = doubled(timeoutMs);
     this.#timedOutAt = performance.now();
-    throw silenceError(route, timeoutMs);
+    throw silenceError(route.endpoint, timeoutMs, operationOf({ method: "GET", path: this.plan.path }));
   }
 }

@@ -1,5 +1,6 @@
 // The options of a client, and their defaults.
 
+import type { Attempt } from "./attempt.js";
 import { check } from "./errors.js";
 import { checkNames, type Names } from "./options.js";
 
@@ -22,6 +23,11 @@ export interface ClientOptions {
   silenceTimeMs?: number;
   /** By default, warnings and recoveries go to `console.warn`. */
   logger?: Logger;
+  /**
+   * Gets each attempt when that has ended, for metrics and traces. It must not block, and what it throws is logged. In
+   * Node, it sees the caller's values in each `AsyncLocalStorage`, except for the batches of producers.
+   */
+  onAttempt?: (attempt: Attempt) => void;
 }
 
 /** Each value is the text of a PEM file. */
@@ -54,6 +60,7 @@ const CLIENT_OPTIONS: Names<ClientOptions> = {
   retryTimeMs: true,
   silenceTimeMs: true,
   logger: true,
+  onAttempt: true,
 };
 const TLS_OPTIONS: Names<TlsOptions> = { ca: true, cert: true, key: true };
 
@@ -86,7 +93,10 @@ export function parseOptions(options: ClientOptions): Settings {
   check(isPem, "each TLS option must be the text of a PEM file, not its path");
   check(retryTimeMs >= 0, "retryTimeMs must not be negative");
   check(silenceTimeMs >= 200 && Number.isFinite(silenceTimeMs), "silenceTimeMs must be at least 200, and finite");
-  return { endpoints, token: options.token ?? environment.S2_ACCESS_TOKEN, tls, retryTimeMs, silenceTimeMs, logger };
+  const { onAttempt } = options;
+  check(onAttempt === undefined || typeof onAttempt === "function", "onAttempt must be a function");
+  const token = options.token ?? environment.S2_ACCESS_TOKEN;
+  return { endpoints, token, tls, retryTimeMs, silenceTimeMs, logger, onAttempt };
 }
 
 function parseEndpoint(text: string): string {

@@ -11,6 +11,7 @@ import { checkGuarantees, isInObjectStorage } from "./guarantees.js";
 import { type Headers, type Request, segment } from "./http.js";
 import { decodeDescription, type StreamDescription } from "./listing.js";
 import { change, ensure, remove } from "./management.js";
+import { BACKGROUND } from "./observation.js";
 import { checkNames, type Names } from "./options.js";
 import { Producer, type ProducerOptions } from "./producer.js";
 import { Reader, type ReadOptions } from "./reader.js";
@@ -162,7 +163,10 @@ export class Stream {
 
   /** Returns a producer, which batches records. */
   producer(options: ProducerOptions = {}): Producer {
-    return new Producer(this.name, this.#transport, new Writer(this.#multiplexers, this.#address), options);
+    const writer = new Writer(this.#multiplexers, this.#address);
+    // A batch has the records of many callers.
+    writer.context = BACKGROUND;
+    return new Producer(this.name, this.#transport, writer, options);
   }
 
   /**

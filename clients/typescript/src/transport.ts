@@ -42,6 +42,8 @@ export class Transport {
   tokenGeneration = 0;
   /** When an entry of a multiplexed append last succeeded at each endpoint. */
   readonly servedAt = new Map<Endpoint, number>();
+  /** Where such an entry last failed. */
+  failedEndpoint: Endpoint;
   #preferred: Endpoint;
   readonly #endpoints: Endpoint[];
   readonly #avoidedUntil = new Map<Endpoint, number>();
@@ -52,6 +54,7 @@ export class Transport {
     this.admission = new Admission(settings.silenceTimeMs);
     this.#endpoints = settings.endpoints.map((url) => createEndpoint(url, settings.tls));
     this.#preferred = this.#endpoints[0]!;
+    this.failedEndpoint = this.#preferred;
   }
 
   /** Waits for a token. The default endpoint is the one that is then preferred. */
@@ -97,6 +100,7 @@ export class Transport {
    * Returns the endpoint for the entry's next attempt, unless that is the preferred one.
    */
   reportEntry(route: Route, error: AttemptError): Endpoint | undefined {
+    this.failedEndpoint = route.endpoint;
     if (!error.mayBeFaultOfNode || !this.#isServing(route.endpoint)) this.report(route, error);
     else if (error.code === "timeout") route.endpoint.closeIdleConnections?.();
     if (!error.mayBeFaultOfNode || !this.#isServing(this.#preferred)) return undefined;

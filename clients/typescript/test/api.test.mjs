@@ -529,3 +529,15 @@ test("a member leaves while its only handler ignores the cancellation, and then 
   const handler = ({ attempt }) => (attempt === 1 ? until(hasLeft) : stop.abort());
   await basin.consumer("c").run(handler, { signal: stop.signal, jobTimeMaxMs: 100 });
 });
+
+test("an exception of the hook is logged, and fails no call", async () => {
+  const warnings = [];
+  const onAttempt = ({ operation }) => assert.fail(operation);
+  const basin = await newBasin(connect({ onAttempt, logger: { ...logger, warn: (text) => warnings.push(text) } }));
+  await basin.stream("s").append("a");
+  assert.deepEqual(await texts(basin.stream("s")), ["a"]);
+  for (const operation of ["CreateBasin", "Append", "ReadSession"]) {
+    assert.ok(warnings.includes(`the hook onAttempt has failed: ${operation}`), operation);
+  }
+  assert.throws(() => connect({ onAttempt: true }), { code: "invalid" });
+});

@@ -16,6 +16,9 @@ import (
 // The key of a caller's token in its context.
 type tokenKey struct{}
 
+// The key of a call's ID in its context.
+type callKey struct{}
+
 // A call is an append or a producer that a command has started.
 type call struct {
 	id     string
@@ -92,6 +95,7 @@ func (d *dispatcher) startAppend(ctx context.Context, id string, arguments []str
 }
 
 func (d *dispatcher) start(ctx context.Context, id string, action func(context.Context) (uint64, error)) {
+	ctx = context.WithValue(ctx, callKey{}, id)
 	c := &call{id: id, ctx: ctx}
 	ctx, c.cancel = context.WithCancel(ctx)
 	d.calls[id] = c

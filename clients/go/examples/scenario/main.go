@@ -32,6 +32,8 @@ var (
 	retrySecs = flag.Int("retry-secs", 0, "seconds for which failures are retried")
 	silenceMs = flag.Int("silence-ms", 0, "milliseconds within which a silent node is left")
 	noRouting = flag.Bool("no-routing", false, "connect only to the endpoints")
+
+	logsAttempts = flag.Bool("log-attempts", false, "log each attempt")
 )
 
 var modes = map[string]func(context.Context, *millrace.Client) error{
@@ -71,6 +73,9 @@ func newClient() (*millrace.Client, error) {
 			return string(token), err
 		}
 	}
+	if *logsAttempts {
+		config.OnAttempt = logAttempt
+	}
 	if *ca != "" {
 		certificate, err := os.ReadFile(*ca)
 		if err != nil {
@@ -80,6 +85,16 @@ func newClient() (*millrace.Client, error) {
 		config.TLS.RootCAs.AppendCertsFromPEM(certificate)
 	}
 	return millrace.New(config)
+}
+
+func logAttempt(ctx context.Context, attempt millrace.Attempt) {
+	id, _ := ctx.Value(callKey{}).(string)
+	result := "ok"
+	if attempt.Err != nil {
+		result = outcome(attempt.Err) + "/" + string(attempt.Err.Code)
+	}
+	fmt.Fprintf(os.Stderr, "attempt,%s,%s,%s,%s,%s,%s,%d,%d,%d\n", id, attempt.Operation, attempt.Basin, attempt.Stream,
+		attempt.Node, result, attempt.Start.UnixMicro(), attempt.Duration.Microseconds(), attempt.QueueTime.Microseconds())
 }
 
 func inputLines() *bufio.Scanner {

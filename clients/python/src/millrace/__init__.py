@@ -6,6 +6,7 @@ Start with `Client` in an asyncio program, and with `millrace.blocking.Client` i
 import pkgutil
 
 from .access import Prefix, Scope
+from .attempt import Attempt
 from .client import Basin, Client, Stream
 from .config import BasinConfig, Compaction, StreamConfig
 from .consumer import Consumer
@@ -21,6 +22,7 @@ __path__ = pkgutil.extend_path(__path__, __name__)
 
 __all__ = [
     "Ack",
+    "Attempt",
     "Basin",
     "BasinConfig",
     "BasinInfo",

@@ -12,7 +12,8 @@ import time
 from collections.abc import Callable
 from typing import Any, Generic, TypeVar
 
-from ._retry import TIMEOUT_MAX, Retrier, doubled, silence_error, wait_for_any
+from ._observation import observing, operation_of, silence_error
+from ._retry import TIMEOUT_MAX, Retrier, doubled, wait_for_any
 from ._transport import Request, Route, Transport, read_body
 from .errors import AttemptError, decoding
 
@@ -106,7 +107,7 @@ class HedgedRequest(abc.ABC, Generic[T]):
         await wait_for_any([self._result, attempt], patience)
         if self._result.done():
             return None
-        error = (attempt.done() and attempt.result()) or silence_error(route.pool.endpoint, patience)
+        error = (attempt.done() and attempt.result()) or self._silence_error(route, patience)
         self._transport.report(route.pool, error)
         return error
 
@@ -139,11 +140,12 @@ class HedgedRequest(abc.ABC, Generic[T]):
     async def _attempt(self, route: Route, pace: Pace, time_limit: float) -> AttemptError | None:
         started_at = time.monotonic()
         try:
-            async with asyncio.timeout(time_limit):
-                result = await self._exchange(route)
+            with observing(self._transport.settings, self._request, route.pool.endpoint):
+                async with asyncio.timeout(time_limit):
+                    result = await self._exchange(route)
         except TimeoutError:
             self.may_have_effect = True
-            return silence_error(route.pool.endpoint, time_limit)
+            return self._silence_error(route, time_limit)
         except AttemptError as error:
             self.may_have_effect |= error.may_have_effect
             return error
@@ -155,6 +157,9 @@ class HedgedRequest(abc.ABC, Generic[T]):
                 # This node may have been slow only because the next one was its leader, and has frozen.
                 self._transport.prefer(route.pool)
         return None
+
+    def _silence_error(self, route: Route, seconds: float) -> AttemptError:
+        return silence_error(route.pool.endpoint, seconds, operation_of(self._request))
 
 
 class Call(HedgedRequest[T]):

@@ -10,8 +10,9 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 from ._call import Call, create
-from ._retry import TIMEOUT_MAX, Retrier, silence_error
-from ._transport import Request, Transport, read_body
+from ._observation import observing, operation_of, silence_error
+from ._retry import TIMEOUT_MAX, Retrier
+from ._transport import Request, Route, Transport, read_body
 from .errors import AttemptError, Error, decoding
 
 T = TypeVar("T")
@@ -88,11 +89,18 @@ async def _attempt(transport: Transport, request: Request, decode: Callable[[Any
     async with transport.request_slots:
         route = await transport.route()
         try:
-            async with asyncio.timeout(time_limit), transport.send(route, request) as response:
-                body = await read_body(response)
-        except (TimeoutError, AttemptError) as caught:
-            error = caught if isinstance(caught, AttemptError) else silence_error(route.pool.endpoint, time_limit)
+            with observing(transport.settings, request, route.pool.endpoint):
+                body = await _exchange(transport, route, request, time_limit)
+        except AttemptError as error:
             transport.report(route.pool, error)
-            raise error from caught.__cause__
+            raise
     with decoding():
         return decode(json.loads(body) if body else None)
+
+
+async def _exchange(transport: Transport, route: Route, request: Request, time_limit: float) -> bytes:
+    try:
+        async with asyncio.timeout(time_limit), transport.send(route, request) as response:
+            return await read_body(response)
+    except TimeoutError:
+        raise silence_error(route.pool.endpoint, time_limit, operation_of(request)) from None

@@ -94,7 +94,3 @@ async def wait_for_any(futures: Collection[asyncio.Future[Any]], timeout: float)
 
 def doubled(timeout: float) -> float:
     return max(timeout, min(2 * timeout, TIMEOUT_MAX))
-
-
-def silence_error(endpoint: str, seconds: float) -> AttemptError:
-    return AttemptError("timeout", f"{endpoint} has sent nothing for {seconds:.1f} s")

@@ -20,7 +20,8 @@ from ld_eventsource.config.async_connect_strategy import (
 
 from ._admission import Admission
 from ._call import HedgedRequest, Pace
-from ._retry import TIMEOUT_MAX, TIMEOUT_STEPS, Retrier, doubled, silence_error
+from ._observation import operation_of, silence_error
+from ._retry import TIMEOUT_MAX, TIMEOUT_STEPS, Retrier, doubled
 from ._transport import Pool, Request, Route, Transport
 from .errors import AttemptError, decoding
 
@@ -67,7 +68,7 @@ class Sessions:
                 opening = _Opening(self._transport, request, open_max, stack)
                 pool, response = await opening.first_success(self.retrier, Pace())
                 self.stream_id = response.headers.get("millrace-stream-id", self.stream_id)
-                parser = await stack.enter_async_context(AsyncSSEClient(_Body(self._chunks(pool, response))))
+                parser = await stack.enter_async_context(AsyncSSEClient(_Body(self._chunks(request, pool, response))))
                 async for event in parser.events:
                     if event.data == "[DONE]":
                         return
@@ -95,7 +96,7 @@ class Sessions:
             raise error.final() from error.__cause__
         await asyncio.sleep(delay)
 
-    async def _chunks(self, pool: Pool, response: aiohttp.ClientResponse) -> AsyncIterator[bytes]:
+    async def _chunks(self, request: Request, pool: Pool, response: aiohttp.ClientResponse) -> AsyncIterator[bytes]:
         """The timeout runs only while the caller waits, and any byte restarts it."""
         event_bytes = 0
         while True:
@@ -106,7 +107,7 @@ class Sessions:
                         chunk = await response.content.readany()
                     break
             else:
-                raise silence_error(pool.endpoint, timeout)
+                raise silence_error(pool.endpoint, timeout, operation_of(request))
             if not chunk:
                 return
             # An empty line ends each event and each keepalive comment.

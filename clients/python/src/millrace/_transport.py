@@ -85,6 +85,8 @@ class Transport:
         """The memory of the unfinished calls of `Stream.append`."""
         self.served_at = dict.fromkeys(settings.endpoints, -math.inf)
         """When an entry of a multiplexed append last succeeded at each endpoint."""
+        self.failed_endpoint = settings.endpoints[0]
+        """Where such an entry last failed."""
         self.producer_yielded_at = -math.inf
         self.warned_at = -math.inf
         self._preferred = settings.endpoints[0]
@@ -161,6 +163,7 @@ class Transport:
 
         Returns the endpoint for the entry's next attempt, or None for the preferred one.
         """
+        self.failed_endpoint = pool.endpoint
         if not self._is_serving(pool.endpoint):
             self.report(pool, error)
         elif error.code == "timeout":

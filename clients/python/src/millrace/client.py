@@ -2,10 +2,11 @@
 
 import base64
 import contextlib
+import contextvars
 import json
 import os
 import ssl
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any, Self
 
@@ -18,6 +19,7 @@ from ._management import change, ensure, ignore
 from ._settings import Settings, Token, load_tls, parse_endpoints
 from ._transport import Request, Transports, quote
 from .access import Scope, encode_scope
+from .attempt import Attempt
 from .config import (
     BasinConfig,
     StreamConfig,
@@ -60,6 +62,9 @@ class Client:
         retry_time: The seconds for which a failing call is retried. `math.inf` never gives up.
         silence_time: The seconds without a response after which the client tries the next endpoint.
         requests_max: The number of requests that are sent at the same time. Others wait. Readers do not count.
+        on_attempt: A function that gets each `Attempt` when that has ended, for metrics and traces. It sees the
+            caller's context variables, except for the batches of producers and the requests of members. It runs in an
+            event loop, so it must not block. Its exceptions are logged.
     """
 
     def __init__(
@@ -72,10 +77,11 @@ class Client:
         retry_time: float = 30.0,
         silence_time: float = 1.0,
         requests_max: int = 256,
+        on_attempt: Callable[[Attempt], object] | None = None,
     ) -> None:
         token = token or os.environ.get("S2_ACCESS_TOKEN")
         tls = load_tls(tls, ca_file)
-        settings = Settings(parse_endpoints(endpoints), token, tls, retry_time, silence_time, requests_max)
+        settings = Settings(parse_endpoints(endpoints), token, tls, retry_time, silence_time, requests_max, on_attempt)
         self._transports = Transports(settings)
 
     def basin(self, name: str) -> "Basin":
@@ -364,6 +370,8 @@ class Stream:
         `Producer.send` waits while more than `buffer_bytes` are unacknowledged.
         """
         writer = Writer(self._transports.current(), self._address)
+        # A batch has the records of many callers.
+        writer.context = contextvars.Context()
         return Producer(self.name, writer, Conditions(match_seq_num, fencing_token), buffer_bytes)
 
     def read(

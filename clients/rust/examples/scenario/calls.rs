@@ -13,6 +13,8 @@ use tokio::task::JoinSet;
 tokio::task_local! {
     /// The token of the current call, if it has its own.
     pub(crate) static TOKEN: Option<String>;
+    /// The ID of the current call.
+    pub(crate) static ID: String;
 }
 
 type InputResult = Result<(), Box<dyn std::error::Error>>;
@@ -58,7 +60,8 @@ impl Dispatcher {
             ["cancel", id] => self.calls[id].cancelled.notify_one(),
             ["retry", id] => {
                 let call = Arc::clone(&self.calls[id]);
-                self.tasks.spawn(TOKEN.scope(call.token.clone(), async move { call.retry().await }));
+                let retry = TOKEN.scope(call.token.clone(), async move { call.retry().await });
+                self.tasks.spawn(ID.scope(id.to_owned(), retry));
             }
             _ => return Err(format!("invalid command {words:?}").into()),
         }
@@ -89,6 +92,7 @@ impl Dispatcher {
     fn start(&mut self, id: &str, token: Option<String>, action: impl Future<Output = Result<u64>> + Send + 'static) {
         let call = Arc::new(Call { id: id.to_owned(), token, cancelled: Notify::new(), error: Mutex::default() });
         self.calls.insert(id.to_owned(), Arc::clone(&call));
+        let action = ID.scope(id.to_owned(), action);
         self.tasks.spawn(TOKEN.scope(call.token.clone(), async move {
             tokio::select! {
                 result = action => call.report(result).await,

@@ -3,9 +3,9 @@
 //! `scenario MODE --endpoints URL[,URL] --basin B [OPTIONS]`
 //!
 //! The options are `--stream S`, `--consumer C`, `--token T`, `--token-file FILE`, which is read for each request,
-//! `--ca FILE`, `--retry-secs N`, `--silence-ms N` and `--no-routing`. The mode `run` also has `--concurrency N`,
-//! `--record-ms N`, `--commit-timeout-secs N`, `--job-secs N`, `--batch-records-max N`, `--gate FILE` and
-//! `--name NAME`.
+//! `--ca FILE`, `--retry-secs N`, `--silence-ms N`, `--no-routing` and `--log-attempts`. The mode `run` also has
+//! `--concurrency N`, `--record-ms N`, `--commit-timeout-secs N`, `--job-secs N`, `--batch-records-max N`,
+//! `--gate FILE` and `--name NAME`.
 //!
 //! | Mode | Action | Output |
 //! |---|---|---|
@@ -48,7 +48,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use std::{env, fs, io, mem, thread};
 
 use millrace_client::{
-    BasinClient, Batch, Client, HandlerError, LeaseOptions, ProducerOptions, Result, RetryCause, RetryLater,
+    Attempt, BasinClient, Batch, Client, HandlerError, LeaseOptions, ProducerOptions, Result, RetryCause, RetryLater,
     RunOptions, SequencedRecord, SignedOut, Start, StreamClient, SubscribeOptions, Tls,
 };
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -62,7 +62,7 @@ async fn main() -> Result<ExitCode, Box<dyn std::error::Error>> {
     let mut flags = HashMap::new();
     while let Some(name) = arguments.next() {
         let value = match name.as_str() {
-            "--no-routing" => String::new(),
+            "--no-routing" | "--log-attempts" => String::new(),
             name if FLAGS_WITH_VALUE.contains(&name) => arguments.next().ok_or(USAGE)?,
             _ => return Err(USAGE.into()),
         };
@@ -118,7 +118,22 @@ fn build_client(flags: &HashMap<String, String>) -> Result<Client, Box<dyn std::
     if let Some(millis) = flags.get("--silence-ms") {
         builder = builder.silence_time(Duration::from_millis(millis.parse()?));
     }
+    if flags.contains_key("--log-attempts") {
+        builder = builder.on_attempt(log_attempt);
+    }
     Ok(builder.routing(!flags.contains_key("--no-routing")).build()?)
+}
+
+fn log_attempt(attempt: &Attempt) {
+    let id = calls::ID.try_with(Clone::clone).unwrap_or_default();
+    let names = [&attempt.basin, &attempt.stream, &attempt.node].map(|name| name.as_deref().unwrap_or_default());
+    let result = match &attempt.error {
+        Some(error) => format!("{}/{}", calls::outcome(error), error.code()),
+        None => "ok".to_owned(),
+    };
+    let start = attempt.start.duration_since(UNIX_EPOCH).unwrap_or_default();
+    let times = [start, attempt.duration, attempt.queue_time].map(|time| time.as_micros().to_string());
+    eprintln!("attempt,{id},{},{},{result},{}", attempt.operation, names.join(","), times.join(","));
 }
 
 fn read_token(path: &str) -> Result<String, Box<dyn std::error::Error + Send + Sync>> {

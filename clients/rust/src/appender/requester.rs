@@ -6,10 +6,11 @@ use http::HeaderValue;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+use crate::attempt::operation;
 use crate::caller::{Attempts, Caller, Idempotency, TIMEOUT_MAX};
 use crate::codec::{self, AppendMessage};
 use crate::config::{ENCRYPTION_KEY_HEADER, STREAM_CONFIG_HEADER};
-use crate::error::{Error, Outcome, Result};
+use crate::error::{Error, Result};
 use crate::multiplexer::{Demand, Entry, Permit};
 use crate::position::AppendAck;
 use crate::proto::append_many_entry::Operation;
@@ -54,13 +55,22 @@ impl<'a> Requester<'a> {
         let response = if bytes <= COALESCED_BYTES_MAX {
             self.append_coalesced(secrets, message).await?
         } else {
-            let channel = self.attempts.connect_with(secrets.token.clone()).await?;
-            self.attempts.watchdog_for(Transfer::Upload(bytes)).guard(Box::pin(codec::append(channel, message))).await?
+            self.append_alone(secrets, message, bytes).await.map_err(|error| self.attempts.fail(error))?
         };
         self.attempts.record_progress();
         self.attempts.record_leader(&response.leader);
         self.attempts.record_worker(response.worker_hint);
         window.acknowledge(&response)
+    }
+
+    async fn append_alone(
+        &mut self,
+        secrets: &Secrets,
+        message: AppendMessage,
+        bytes: usize,
+    ) -> Result<AppendResponse> {
+        let channel = self.attempts.connect_with(secrets.token.clone()).await?;
+        self.attempts.watchdog_for(Transfer::Upload(bytes)).guard(Box::pin(codec::append(channel, message))).await
     }
 
     async fn append_coalesced(&mut self, secrets: &Secrets, message: AppendMessage) -> Result<AppendResponse> {
@@ -85,10 +95,21 @@ impl<'a> Requester<'a> {
             timeout_ms: u32::try_from(self.attempts.remaining_time().as_millis()).unwrap_or(u32::MAX),
         })?;
         let exchange = Exchange { entry, demand, token: secrets.token.clone() };
-        if let Some(_inline) = caller.admission.try_inline() {
-            return exchange.run(caller, &mut self.attempts).await;
+        // It stays in the caller's future, so that the hook runs there even if the entry gets a task.
+        let observation = self.attempts.begin(match demand {
+            Demand::Append { .. } => operation::APPEND,
+            Demand::Locate { .. } => operation::LOCATE,
+        });
+        let result = if let Some(_inline) = caller.admission.try_inline() {
+            exchange.run(caller, &mut self.attempts).await
+        } else {
+            Box::pin(self.run_in_task(exchange)).await
+        };
+        let result = result.map_err(|error| self.attempts.fail(error));
+        if let Some(observation) = observation {
+            observation.end(result.as_ref().err());
         }
-        Box::pin(self.run_in_task(exchange)).await
+        result
     }
 
     /// Lends the attempts to a task. Dropping the future aborts that task.
@@ -115,8 +136,7 @@ struct Exchange {
 impl Exchange {
     async fn run(self, caller: &Caller, attempts: &mut Attempts) -> Result<Response> {
         let Some(permit) = caller.admission.admit(self.demand, caller.retry_time).await else {
-            attempts.end_retries();
-            return Err(Error::timeout(caller.retry_time).with_outcome(Outcome::NoEffect).sparing_node());
+            return Err(attempts.expire_queued());
         };
         let result = self.send(caller, attempts, &permit).await;
         permit.finish(result.as_ref().err());

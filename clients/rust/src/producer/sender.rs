@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 use super::queue::{Receipt, SharedQueue};
 use crate::appender::offer_retry;
+use crate::attempt::operation;
 use crate::caller::{Attempts, Idempotency};
 use crate::codec;
 use crate::error::{Error, Result};
@@ -84,6 +85,7 @@ impl Sender {
                 self.tail_seen_at = Instant::now();
             }
             if let Err(error) = self.run_session().await {
+                let error = self.attempts.fail(error);
                 self.target.retry_append(&mut self.attempts, &mut self.window, self.stream_id, error).await?;
             }
         }
@@ -107,7 +109,7 @@ impl Sender {
 
     /// Runs one session. Returns `Ok` if it ends without an unacknowledged batch.
     async fn run_session(&mut self) -> Result<()> {
-        let channel = self.attempts.connect().await?;
+        let channel = self.attempts.connect(operation::APPEND).await?;
         // The window bounds this channel.
         let (requests, mut receiver) = mpsc::unbounded_channel();
         let messages = stream::poll_fn(move |cx| receiver.poll_recv(cx));
@@ -125,6 +127,9 @@ impl Sender {
             }
             while let Some(message) = self.window.next_unsent() {
                 let is_first = std::mem::take(&mut is_first);
+                if !is_first {
+                    self.attempts.observe_batch();
+                }
                 // If the session has ended, `responses` reports why.
                 drop(requests.send(if is_first { self.target.address(message, self.stream_id) } else { message }));
             }
@@ -172,10 +177,10 @@ impl Sender {
     fn acknowledge(&mut self, response: &AppendResponse) -> Result<bool> {
         let ack = self.window.acknowledge(response)?;
         self.tail_seen_at = Instant::now();
+        self.attempts.record_progress();
         if let Some(receipt) = self.receipts.pop_front() {
             self.queue.acknowledge(receipt, ack);
         }
-        self.attempts.record_progress();
         self.attempts.record_leader(&response.leader);
         let can_move_to_worker = self.attempts.record_worker(response.worker_hint);
         Ok(can_move_to_worker || (!response.leader.is_empty() && self.attempts.can_move_to_leader()))

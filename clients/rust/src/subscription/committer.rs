@@ -10,6 +10,7 @@ use super::event::Event;
 use super::member::{Member, Request};
 use super::pending::Retry;
 use super::shared_member::SharedMember;
+use crate::attempt::operation;
 use crate::caller::{Caller, Idempotency};
 use crate::channel::Channel;
 use crate::error::{Error, Failure, Outcome, Result};
@@ -78,7 +79,7 @@ impl Committer {
         // Each attempt takes the latest acknowledgements, so an unavailable group does not stop those of the others.
         loop {
             let attempt = async {
-                let channel = attempts.connect().await?;
+                let channel = attempts.connect(operation::COMMIT).await?;
                 let send = |request| self.send(channel.clone(), attempts.watchdog(), request);
                 commit_pending(&self.0.member, &mut invalid, send).await
             };
@@ -86,6 +87,7 @@ impl Committer {
                 attempts.record_progress();
                 break;
             };
+            let error = attempts.fail(error);
             attempts.retry(error.with_outcome(Outcome::Unknown)).await?;
         }
         invalid.map_or(Ok(()), Err)
@@ -144,7 +146,7 @@ impl Committer {
         let mut attempts = self.0.caller.attempts(Idempotency::ReadOnly);
         while let Some(mut request) = self.0.member.update(Member::take_report) {
             request.message.leave = is_leaving;
-            let sent = match attempts.connect().await {
+            let sent = match attempts.connect(operation::COMMIT).await {
                 Ok(channel) => self.send(channel, attempts.watchdog(), request).await,
                 Err(error) => Err(error),
             };

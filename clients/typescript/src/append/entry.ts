@@ -3,7 +3,8 @@
 import { attemptMsMax, type Pace, uploadMsMax } from "../call.js";
 import { AttemptError } from "../errors.js";
 import type { Endpoint } from "../http.js";
-import { doubled, Retrier, silenceError, TIMEOUT_MS_MAX } from "../retry.js";
+import { Observation, type Observer, silenceError } from "../observation.js";
+import { doubled, Retrier, TIMEOUT_MS_MAX } from "../retry.js";
 import type { Transport } from "../transport.js";
 import { Scope, throwIfAborted, within } from "../waiting.js";
 import type { EntryResult } from "../wire.js";
@@ -19,6 +20,7 @@ export const ABANDONED = "abandoned";
 export interface Operation<Result> extends Pick<Caller, "json" | "group"> {
   /** Converts a successful result. */
   decode: (line: EntryResult) => Result;
+  observer?: Observer;
   /** The only token that may send the entry, unless it may be stored already. By default, any token may. */
   tokenGeneration?: number;
   /** After its abort, the entry is not sent any more, unless it may be stored already. */
@@ -91,6 +93,8 @@ export class Entry<Result extends object> implements Caller {
   }
 
   onError(attempt: Attempt, error: AttemptError): void {
+    if (error.code === TOKEN_CHANGED || error.code === ABANDONED) attempt.observation?.abandon();
+    else attempt.observation?.end(error);
     if (attempt.exchange) {
       this.effects.mayBeStored ||= error.mayHaveEffect;
       this.#endpoint = this.#transport.reportEntry(attempt.exchange.route, error);
@@ -140,12 +144,14 @@ export class Entry<Result extends object> implements Caller {
   #startAttempt(): Promise<void> {
     this.#abandon(this.#hedge);
     this.#error = undefined;
+    const { observer } = this.operation;
+    const attempt = new Attempt(this, observer && new Observation(observer));
     if (this.#first?.isOpen || (this.isLocate && this.#hedge)) {
-      this.#hedge = new Attempt(this);
+      this.#hedge = attempt;
       // The locates of a basin count as one group, so an overdue one must leave its room to other streams.
       if (this.isLocate && this.multiplexers.main.isCrowded()) this.#abandon(this.#first);
     } else {
-      this.#first = new Attempt(this);
+      this.#first = attempt;
       this.#hedge = undefined;
     }
     this.multiplexers.submit(this.#latest, this.#endpoint, this.#hedge !== undefined);
@@ -159,7 +165,7 @@ export class Entry<Result extends object> implements Caller {
     const patienceMs = this.pace.patienceMs(this.json.length, this.#patienceMsMin);
     await within(this.#nextChange(), patienceMs - DELAY_SHARE * this.#transport.settings.silenceTimeMs, signal);
     if (this.#error) return this.#error;
-    const error = silenceError(route, patienceMs);
+    const error = silenceError(route.endpoint, patienceMs, this.isLocate ? "Locate" : "Append");
     this.#endpoint = this.#transport.reportEntry(route, error);
     this.#patienceMsMin = doubled(patienceMs, TIMEOUT_MS_MAX + uploadMsMax(sizeBytes));
     return error;
@@ -182,6 +188,7 @@ export class Entry<Result extends object> implements Caller {
   #abandon(attempt?: Attempt): void {
     if (!attempt?.isOpen) return;
     attempt.isOpen = false;
+    attempt.observation?.abandon();
     if (!attempt.exchange) return;
     attempt.exchange.abandon(attempt);
     this.effects.mayBeStored = true;

@@ -2,6 +2,7 @@
 
 import { AttemptError, decoding, describe } from "../errors.js";
 import { IS_NODE, parseRejection } from "../http.js";
+import type { Observation } from "../observation.js";
 import type { Route, Transport } from "../transport.js";
 import { Scope, TIMER_MS_MAX } from "../waiting.js";
 import type { EntryResult } from "../wire.js";
@@ -33,7 +34,10 @@ export class Attempt {
   exchange?: Exchange;
   id = 0;
 
-  constructor(readonly caller: Caller) {}
+  constructor(
+    readonly caller: Caller,
+    readonly observation?: Observation,
+  ) {}
 
   fail(error: AttemptError): void {
     if (!this.isOpen) return;
@@ -93,6 +97,7 @@ export class Exchange {
   /** Returns the JSON of the attempt. */
   #add(attempt: Attempt): string {
     attempt.exchange = this;
+    attempt.observation?.send(this.route.endpoint);
     attempt.id = this.#unanswered.size + 1;
     this.#unanswered.set(attempt.id, attempt);
     return `{"id":${attempt.id},${attempt.caller.json}}`;
@@ -128,8 +133,12 @@ export class Exchange {
   #deliver(line: EntryResult): void {
     const attempt = this.#unanswered.get(line.id);
     if (!attempt) return;
-    if (line.error) attempt.fail(parseRejection(JSON.stringify(line.error), line.status, line.retry_after_ms));
-    else attempt.caller.onResult(this, line);
+    if (line.error) {
+      attempt.fail(parseRejection(JSON.stringify(line.error), line.status, line.retry_after_ms));
+    } else {
+      attempt.caller.onResult(this, line);
+      attempt.observation?.end();
+    }
     this.#remove(attempt);
   }
 

@@ -48,8 +48,8 @@ export class Multiplexers {
   /** Called when an entry gives up. Those that have waited behind it must not start a retry time of their own. */
   expireQueued(cause: AttemptError): void {
     const { retryTimeMs, silenceTimeMs } = this.transport.settings;
-    const message = `the append has waited for the retry time behind others that have failed: ${cause.message}`;
-    const error = new Expired("timeout", message);
+    const wait = "the append has waited for the retry time behind others that have failed";
+    const error = new Expired("timeout", `${wait} at ${this.transport.failedEndpoint.url}: ${cause.message}`);
     for (const multiplexer of [...this.#firsts.values(), ...this.#hedges.values()]) {
       multiplexer.failQueued(error, performance.now() - Math.max(retryTimeMs, silenceTimeMs));
     }

@@ -1,6 +1,7 @@
 // The appends of one handle, which run one at a time in the order of the calls.
 
 import { ConditionFailed, isRetryable, MillraceError, OutcomeUnknown } from "../errors.js";
+import { captureContext, type Context } from "../observation.js";
 import type { Ack } from "../records.js";
 import type { Transport } from "../transport.js";
 import { onAbort } from "../waiting.js";
@@ -32,6 +33,8 @@ interface Call {
   isTrim: boolean;
   memoryBytes: number;
   signal?: AbortSignal;
+  /** The caller's context, if there is a hook. The calls of a handle run in one loop. */
+  callerContext?: Context;
   unlink?: () => void;
   resolve: (ack: Promise<Ack>) => void;
   reject: (error: MillraceError) => void;
@@ -55,8 +58,9 @@ export class AppendQueue {
       throw new MillraceError("queue_full", message);
     }
     this.context.freeBytes -= memoryBytes;
+    const callerContext = this.context.transport.settings.onAttempt && captureContext();
     return new Promise((resolve, reject) => {
-      const call: Call = { records, conditions, isTrim, memoryBytes, signal, resolve, reject };
+      const call: Call = { records, conditions, isTrim, memoryBytes, signal, callerContext, resolve, reject };
       this.#waiting.add(call);
       const abort = () => this.#drop(call, new MillraceError("aborted", "the call was aborted", signal?.reason));
       call.unlink = signal && onAbort(signal, abort);
@@ -92,8 +96,8 @@ export class AppendQueue {
   }
 
   #expireWaiting(cause: MillraceError): void {
-    const message = `the append was not sent, because an earlier one has failed for the retry time: ${cause.message}`;
-    const error = new MillraceError("timeout", message);
+    const reason = `an earlier one has failed for the retry time at ${this.context.transport.failedEndpoint.url}`;
+    const error = new MillraceError("timeout", `the append was not sent, because ${reason}: ${cause.message}`);
     for (const call of this.#waiting) this.#drop(call, error);
   }
 
@@ -117,8 +121,9 @@ export class AppendQueue {
     return this.#appendWith(new Writer(this.context.multiplexers, this.address), call);
   }
 
-  async #appendWith(writer: Writer, { records, conditions, isTrim, signal }: Call): Promise<Ack> {
+  async #appendWith(writer: Writer, { records, conditions, isTrim, signal, callerContext }: Call): Promise<Ack> {
     this.#lastWriter = writer;
+    writer.context = callerContext;
     try {
       // A trim is never dropped, because its retry must not locate the stream again.
       const ack = await writer.append(records, conditions, isTrim ? undefined : signal);
@@ -133,6 +138,9 @@ export class AppendQueue {
       // If a late attempt can still arrive, its batch number must not be used for other records.
       if (error instanceof ConditionFailed && !writer.effects.mayBeStored) this.context.cache.put(writer);
       throw error;
+    } finally {
+      // An idle writer must not keep the caller's values alive.
+      writer.context = undefined;
     }
   }
 

@@ -20,7 +20,10 @@ export class Recovery {
     private readonly writer: Writer,
     private readonly batches: string[][],
     private readonly conditions: Conditions,
-  ) {}
+  ) {
+    // The hook now sees the context of the retry's caller.
+    writer.context = undefined;
+  }
 
   readonly retry = async (options?: CallOptions): Promise<Ack> => {
     const signal = signalOf(options);

@@ -3,6 +3,7 @@
 import { attemptMsMax, Pace } from "../call.js";
 import { AttemptError, MillraceError } from "../errors.js";
 import type { Headers } from "../http.js";
+import { captureContext, type Context, type Observer } from "../observation.js";
 import { type Ack, seqNumOf } from "../records.js";
 import { Retrier } from "../retry.js";
 import type { Settings } from "../settings.js";
@@ -37,6 +38,8 @@ export class Writer {
   isReused = false;
   /** Those of the current batch. While it may be stored, `append` must get only that batch again. */
   effects = new Effects();
+  /** The context in which the hook sees the current batch. The default is that of the caller of `append`. */
+  context?: Context;
   readonly #pace = new Pace();
   readonly #id = String(crypto.getRandomValues(new BigUint64Array(1))[0]! | 1n);
   #batchNum = 0;
@@ -94,11 +97,9 @@ export class Writer {
   async #locate(): Promise<void> {
     // A later locate would erase what the appends have shown about the storage class.
     const pace = this.#streamId ? new Pace() : this.#pace;
-    const operation = {
-      json: `${this.address},"locate":{}`,
-      group: locateGroupOf(this.address),
-      decode: decodeLocation,
-    };
+    const json = `${this.address},"locate":{}`;
+    const observer = this.#observer("Locate");
+    const operation = { json, group: locateGroupOf(this.address), decode: decodeLocation, observer };
     const result = await new Entry(this.multiplexers, operation, pace, new Effects()).run();
     if (result instanceof AttemptError) throw result.final();
     this.#streamId ??= result.streamId;
@@ -119,8 +120,17 @@ export class Writer {
     });
     const json = `${this.address},"append":{"records":[${records.join(",")}],${fields.slice(1)}`;
     const tokenGeneration = this.isReused ? this.tokenGeneration : undefined;
-    const operation = { json, group: this.#group, decode: decodeAck, tokenGeneration, signal };
+    const observer = this.#observer("Append");
+    const operation = { json, group: this.#group, decode: decodeAck, observer, tokenGeneration, signal };
     return new Entry(this.multiplexers, operation, this.#pace, this.effects);
+  }
+
+  #observer(operation: "Append" | "Locate"): Observer | undefined {
+    const { settings } = this.multiplexers.transport;
+    if (!settings.onAttempt) return undefined;
+    const { basin, stream }: { basin: string; stream: string } = JSON.parse(`{${this.address}}`);
+    const context = this.context ?? captureContext();
+    return { settings, context, operation, basin, stream, isReadOnly: operation === "Locate" };
   }
 }
 

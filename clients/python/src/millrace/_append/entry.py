@@ -7,7 +7,8 @@ from collections.abc import Callable
 from typing import Any, Generic, TypeVar
 
 from .._call import Pace, attempt_time_max
-from .._retry import TIMEOUT_STEPS, Retrier, doubled, silence_error, wait_for_any
+from .._observation import Observation, Observer, silence_error
+from .._retry import TIMEOUT_STEPS, Retrier, doubled, wait_for_any
 from ..errors import AttemptError
 from .exchange import Attempt, SharedRejection
 from .multiplexer import Expired, Multiplexers
@@ -27,6 +28,7 @@ class Operation(Generic[T]):
     json: bytes
     group: int
     decode: Callable[[Any], T]
+    observer: Observer | None
     token_generation: int | None = None
     """The only token that may send the entry, unless it may be stored already. None allows any token."""
     caller: asyncio.Future[Any] | None = None
@@ -53,6 +55,7 @@ class Entry(Generic[T]):
         self._multiplexers = multiplexers
         self._transport = multiplexers.transport
         self._decode = operation.decode
+        self._observer = operation.observer
         self._token_generation = operation.token_generation
         self._caller = operation.caller
         self._pace = pace
@@ -97,9 +100,15 @@ class Entry(Generic[T]):
         if self._hedge:
             self._transport.prefer(pool)
         self._transport.served_at[pool.endpoint] = now
+        if attempt.observation:
+            attempt.observation.end()
         self._notify()
 
     def on_error(self, attempt: Attempt, error: AttemptError) -> None:
+        if attempt.observation and error.code in (TOKEN_CHANGED, ABANDONED):
+            attempt.observation.abandon()
+        elif attempt.observation:
+            attempt.observation.end(error)
         if attempt.exchange:
             self._effects.may_be_stored |= error.may_have_effect
             self._endpoint = self._transport.report_entry(attempt.exchange.route.pool, error)
@@ -130,7 +139,7 @@ class Entry(Generic[T]):
         """Returns a future that is done at a result, an error or a delay. The wait for a slot or token is no delay."""
         self._abandon(self._hedge)
         self._error = None
-        attempt = Attempt(self, time.monotonic())
+        attempt = Attempt(self, time.monotonic(), Observation(self._observer) if self._observer else None)
         if (self._first and self._first.is_open) or (self.is_locate and self._hedge):
             self._hedge = attempt
             # The locates of a basin count as one group, so an overdue one must leave its room to other streams.
@@ -153,7 +162,7 @@ class Entry(Generic[T]):
             await wait_for_any([self._next_change()], patience - waited)
             if self._is_pending():
                 pool = attempt.exchange.route.pool
-                self._error = silence_error(pool.endpoint, patience)
+                self._error = silence_error(pool.endpoint, patience, "Locate" if self.is_locate else "Append")
                 self._endpoint = self._transport.report_entry(pool, self._error)
                 self._patience_min = doubled(patience)
         return self._error if self._result is None else None
@@ -176,6 +185,8 @@ class Entry(Generic[T]):
     def _abandon(self, attempt: Attempt | None) -> None:
         if attempt and attempt.is_open:
             attempt.is_open = False
+            if attempt.observation:
+                attempt.observation.abandon()
             if attempt.exchange:
                 attempt.exchange.abandon(attempt)
                 self._effects.may_be_stored = True

@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
+from .._observation import Observation
 from .._retry import TIMEOUT_STEPS
 from .._transport import Request, Route, Transport
 from ..errors import AttemptError, decoding
@@ -40,6 +41,7 @@ class Attempt:
 
     caller: Caller
     queued_at: float
+    observation: Observation | None
     is_open: bool = True
     exchange: "Exchange | None" = None
     id: int = 0
@@ -67,6 +69,8 @@ class Exchange:
         for number, attempt in self._unanswered.items():
             attempt.exchange = self
             attempt.id = number
+            if attempt.observation:
+                attempt.observation.send(route.pool.endpoint)
         body = b'{"entries":[%s]}' % b",".join([b'{"id":%d,%s}' % (each.id, each.caller.json) for each in attempts])
         self.route = route
         self.size_bytes = len(body)

@@ -174,7 +174,8 @@ class Multiplexers:
     def expire_queued(self, cause: AttemptError) -> None:
         """Called when an entry gives up. Those that have waited behind it must not start a retry time of their own."""
         settings = self.transport.settings
-        error = Expired("timeout", f"the append has waited for the retry time behind others that have failed: {cause}")
+        wait = "the append has waited for the retry time behind others that have failed"
+        error = Expired("timeout", f"{wait} at {self.transport.failed_endpoint}: {cause}")
         for multiplexer in self._all.values():
             multiplexer.fail_queued(error, time.monotonic() - max(settings.retry_time, settings.silence_time))
 

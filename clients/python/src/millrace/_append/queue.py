@@ -2,6 +2,7 @@
 
 import asyncio
 import collections
+import contextvars
 import dataclasses
 from collections.abc import Sequence
 
@@ -26,6 +27,8 @@ class _Call:
     is_trim: bool
     memory_bytes: int
     result: asyncio.Future[Ack]
+    context: contextvars.Context | None
+    """The caller's context, if there is a hook. The calls of a handle run in one task."""
 
 
 class AppendQueue:
@@ -46,7 +49,8 @@ class AppendQueue:
         if transport.append_bytes + memory_bytes > _CLIENT_BYTES_MAX:
             raise Error("queue_full", "the client has too many unfinished appends; await some before you start more")
         transport.append_bytes += memory_bytes
-        call = _Call(records, conditions, is_trim, memory_bytes, transport.loop.create_future())
+        context = None if transport.settings.on_attempt is None else contextvars.copy_context()
+        call = _Call(records, conditions, is_trim, memory_bytes, transport.loop.create_future(), context)
         self._waiting[call] = None
         if self._task is None or self._task.done():
             self._task = transport.spawn(self._run_calls())
@@ -89,7 +93,8 @@ class AppendQueue:
         logger.warning("cancelled append has failed for stream %r with outcome %s: %s", self._stream, outcome, error)
 
     def _expire_waiting(self, cause: Error) -> None:
-        message = f"the append was not sent, because an earlier one has failed for the retry time: {cause.message}"
+        reason = f"an earlier one has failed for the retry time at {self.transport.failed_endpoint}"
+        message = f"the append was not sent, because {reason}: {cause.message}"
         for call in self._waiting:
             _settle(call, Error("timeout", message))
 
@@ -111,6 +116,7 @@ class AppendQueue:
 
     async def _append_with(self, writer: Writer, call: _Call) -> Ack:
         self._last_writer = writer
+        writer.context = call.context
         try:
             ack = await writer.append(call.records, call.conditions, call.result)
         except OutcomeUnknown as error:
@@ -122,6 +128,9 @@ class AppendQueue:
             if is_writer_usable and not writer.effects.may_be_stored:
                 self._cache.put(writer)
             raise
+        finally:
+            # An idle writer must not keep the caller's values alive.
+            writer.context = None
         self._cache.put(writer)
         return ack
 

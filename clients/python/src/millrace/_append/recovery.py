@@ -17,6 +17,8 @@ class Recovery:
 
     def __init__(self, writer: Writer, batches: Iterable[Sequence[bytes]], conditions: Conditions) -> None:
         self._writer = writer
+        # The hook now sees the context of the retry's caller.
+        writer.context = None
         self._batches = collections.deque(batches)
         self._conditions = conditions
         self._turn = asyncio.Lock()

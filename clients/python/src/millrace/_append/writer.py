@@ -1,6 +1,7 @@
 """An idempotent writer with one batch in flight (docs/concepts/idempotent-appends.md)."""
 
 import asyncio
+import contextvars
 import dataclasses
 import json
 import math
@@ -11,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple, NewType
 
 from .._call import Pace, attempt_time_max
+from .._observation import Observer
 from .._retry import Retrier
 from .._settings import Settings
 from .._transport import Transport
@@ -57,6 +59,8 @@ class Writer:
         """True once it has come from the cache. A batch then fails with `TOKEN_CHANGED` instead of changing tokens."""
         self.effects = Effects()
         """Those of the current batch. While it may be stored, `append` must get only that batch again."""
+        self.context: contextvars.Context | None = None
+        """The context in which the hook sees the current batch. The default is that of the caller of `append`."""
         self._multiplexers = transport.shared(Multiplexers)
         self._pace = Pace()
         self._id = secrets.randbits(63) + 1
@@ -98,7 +102,8 @@ class Writer:
     async def _locate(self) -> None:
         # A later locate would erase what the appends have shown about the storage class.
         pace = dataclasses.replace(self._pace) if self._stream_id else self._pace
-        operation = Operation(self.address + b',"locate":{}', _locate_group(self.address), _decode_location)
+        encoded = self.address + b',"locate":{}'
+        operation = Operation(encoded, _locate_group(self.address), _decode_location, self._observer("Locate"))
         result = await Entry(self._multiplexers, operation, pace, Effects()).run()
         if isinstance(result, AttemptError):
             raise result.final() from result.__cause__
@@ -121,8 +126,19 @@ class Writer:
             fields += b',"fencing_token":' + json.dumps(conditions.fencing_token).encode()
         encoded = b'%s,"append":{%s,"records":[%s]}' % (self.address, fields, b",".join(records))
         token_generation = self.token_generation if self.is_reused else None
-        operation = Operation(encoded, self._stream_id >> 32, _decode_ack, token_generation, caller)
+        observer = self._observer("Append")
+        operation = Operation(encoded, self._stream_id >> 32, _decode_ack, observer, token_generation, caller)
         return Entry(self._multiplexers, operation, self._pace, self.effects)
+
+    def _observer(self, operation: str) -> Observer | None:
+        settings = self.transport.settings
+        if settings.on_attempt is None:
+            return None
+        names = json.loads(b"{%s}" % self.address)
+        is_locate = operation == "Locate"
+        return Observer(
+            settings, operation, names["basin"], names["stream"], is_read_only=is_locate, context=self.context
+        )
 
 
 def _locate_group(address: Address) -> int:
