@@ -40,8 +40,8 @@ use super::close_reason::CloseReason;
 use super::context::{ConnectionState, KafkaWorker, RequestContext};
 use super::frame_reader::{Frame, FrameReader};
 use super::limits::{
-    ADD_OFFSETS_IDLE_SECS_MAX, Deadline, ELEMENT_BYTES, INLINE_ELEMENTS_MAX, RESPONSE_BYTES_MIN, RequestLimits,
-    STALL_SECS_MAX,
+    ADD_OFFSETS_IDLE_SECS_MAX, Deadline, ELEMENT_BYTES, INLINE_ELEMENTS_MAX, REQUEST_SECS_MAX, RESPONSE_BYTES_MIN,
+    RequestLimits, STALL_SECS_MAX,
 };
 use super::outcome::{LocalFuture, Outcome, small_outcome};
 use super::response_queue::{ResponseQueue, Ticket};
@@ -165,7 +165,7 @@ impl<'a, S: AsyncRead + Unpin> RequestLoop<'a, S> {
     }
 
     /// Runs a request until the next one may start.
-    async fn start(&mut self, frame: Frame, limits: RequestLimits) -> Result<(), CloseReason> {
+    async fn start(&mut self, mut frame: Frame, limits: RequestLimits) -> Result<(), CloseReason> {
         if self.sasl.expects_raw_token() {
             let (ticket, _charge) = self.admit_alone(ApiKey::SaslAuthenticate, &frame, 0).await;
             let outcome = Box::pin(self.sasl.authenticate_raw(&frame.bytes)).await;
@@ -187,10 +187,13 @@ impl<'a, S: AsyncRead + Unpin> RequestLoop<'a, S> {
             Handler::Negotiation => RequestLimits::UNAUTHENTICATED.elements_max,
             Handler::Serial(_) | Handler::Waiting(_) | Handler::Pipelined(_) => limits.elements_max,
         };
+        frame.charge.mark_waiting_for_server();
         let request = check(&frame.bytes, elements_max, self.budget.holder()).await?;
         if let Handler::Pipelined(start) = handler {
             return self.start_pipelined(start, request, frame).await;
         }
+        // The request waits until the client has read all earlier responses.
+        frame.charge.record_progress();
         let (ticket, _charge) = self.admit_alone(header.api, &frame, request.elements_count()).await;
         drop(frame);
         let outcome = match handler {
@@ -210,18 +213,19 @@ impl<'a, S: AsyncRead + Unpin> RequestLoop<'a, S> {
         &mut self,
         start: Start<LocalFuture<Outcome>>,
         request: CheckedRequest,
-        Frame { bytes, mut charge }: Frame,
+        Frame { bytes, mut charge, mut growth }: Frame,
     ) -> Result<(), CloseReason> {
         let arrived_at = Instant::now();
-        self.deadline.set(STALL_SECS_MAX);
-        let missing_bytes = request_bytes(bytes.len(), request.elements_count()) - charge.bytes();
+        self.deadline.set(REQUEST_SECS_MAX);
+        let total_bytes = request_bytes(bytes.len(), request.elements_count());
         drop(bytes);
-        if missing_bytes <= charge.bytes() {
-            // A large request must not wait for a little more memory, because only its completion releases any.
-            charge.resize(charge.bytes() + missing_bytes);
-        } else {
-            charge.merge(self.budget.charge(MemoryCategory::Bodies, missing_bytes).await);
+        if !growth.has_allowed_for(total_bytes) {
+            // Such requests can wait for each other's memory, and eviction must then end some of them.
+            charge.record_progress();
         }
+        poll_fn(|cx| growth.poll(&charge, total_bytes, total_bytes, cx)).await;
+        charge.resize(total_bytes);
+        self.deadline.set(STALL_SECS_MAX);
         charge.mark_waiting_for_server();
         let ticket = self.ticket(request.header().api, arrived_at).await;
         let completion = start(self.context(&request).await?, request).await?;

@@ -12,17 +12,22 @@ use std::task::{Context, Poll, ready};
 
 use api::kafka::LENGTH_BYTES;
 use bytes::{Buf as _, BufMut, Bytes, BytesMut};
-use node::memory::{BudgetClient, Charge, MemoryCategory, MemoryWaiter};
+use kafka_protocol::messages::ApiKey;
+use node::memory::{BudgetClient, Charge, GrowthWaiter, MemoryCategory};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
 use super::close_reason::CloseReason;
-use super::limits::{Deadline, IDLE_SECS_MAX, PROGRESS_BYTES, READ_BUFFER_BYTES, REQUEST_SECS_MAX, STALL_SECS_MAX};
+use super::limits::{
+    Deadline, IDLE_SECS_MAX, PRODUCE_PEAK_FACTOR, PROGRESS_BYTES, READ_BUFFER_BYTES, REQUEST_SECS_MAX, STALL_SECS_MAX,
+};
 
 /// A request without its length prefix.
 pub(crate) struct Frame {
     pub(crate) bytes: Bytes,
     /// Covers `bytes` if the request has its own buffer, and is empty otherwise.
     pub(crate) charge: Charge,
+    /// Lets a Produce request extend `charge` to its elements.
+    pub(crate) growth: GrowthWaiter,
 }
 
 /// The reading side of a connection.
@@ -53,7 +58,8 @@ impl<'a, S: AsyncRead + Unpin> FrameReader<'a, S> {
         if len > READ_BUFFER_BYTES {
             return self.read_large(len, budget).await;
         }
-        Ok(Frame { bytes: self.buffer.split_to(len).freeze(), charge: Charge::new(budget, MemoryCategory::Bodies) })
+        let charge = Charge::new(budget, MemoryCategory::Bodies);
+        Ok(Frame { bytes: self.buffer.split_to(len).freeze(), charge, growth: GrowthWaiter::default() })
     }
 
     /// Reads ahead, and completes if the client disconnects. Never completes once the read buffer is full.
@@ -81,40 +87,48 @@ impl<'a, S: AsyncRead + Unpin> FrameReader<'a, S> {
 
     /// Reads a request of `len` bytes, whose first bytes fill the read buffer.
     ///
-    /// The request is admitted once all of it would fit into its fair share. After that, each read needs only enough
-    /// free memory for the rest. The request that was read last can thus always be completed, so partial requests do
-    /// not deadlock (as in the banker's algorithm).
+    /// Each read waits until the whole request would fit. For a Produce request that includes its elements, which are
+    /// charged to the same pool.
     async fn read_large(&mut self, len: usize, budget: &Rc<BudgetClient>) -> Result<Frame, CloseReason> {
         let ends_at = self.deadline.now() + REQUEST_SECS_MAX;
-        let mut charge = budget.charge(MemoryCategory::Bodies, len).await;
+        let is_produce = self.buffer.starts_with(&(ApiKey::Produce as i16).to_be_bytes());
+        let peak_bytes = if is_produce { PRODUCE_PEAK_FACTOR * len } else { len };
+        let mut charge = Charge::new(budget, MemoryCategory::Bodies);
+        let mut growth = GrowthWaiter::default();
+        self.deadline.set(REQUEST_SECS_MAX);
+        poll_fn(|cx| growth.poll(&charge, len, peak_bytes, cx)).await;
         charge.resize(self.buffer.len());
         let mut frame = Vec::with_capacity(len.min(FIRST_ALLOCATION_BYTES_MAX));
         frame.extend_from_slice(&self.buffer);
         self.buffer.clear();
-        let mut waiter = MemoryWaiter::default();
         let mut progress_len = 0;
+        let mut stalls_at = None;
         while frame.len() < len {
             if frame.len() >= progress_len + PROGRESS_BYTES {
                 progress_len = frame.len();
                 charge.record_progress();
-                self.deadline.set(STALL_SECS_MAX.min(ends_at.saturating_sub(self.deadline.now())));
+                stalls_at = None;
             }
             if frame.len() == frame.capacity() {
                 frame.reserve_exact(len.min(GROWTH_FACTOR * frame.len()) - frame.len());
             }
             let missing_bytes = len - frame.len();
             poll_fn(|cx| {
-                if budget.has_free(MemoryCategory::Bodies, missing_bytes) {
-                    waiter.leave();
-                } else {
-                    drop(ready!(waiter.poll(budget, MemoryCategory::Bodies, missing_bytes, cx)));
+                if growth.poll(&charge, len, peak_bytes, cx).is_pending() {
+                    // The client is not to blame for this wait.
+                    charge.mark_waiting_for_server();
+                    stalls_at = None;
+                    self.deadline.set_at(ends_at);
+                    return Poll::Pending;
                 }
+                charge.mark_waiting_for_client();
+                self.deadline.set_at(ends_at.min(*stalls_at.get_or_insert(self.deadline.now() + STALL_SECS_MAX)));
                 poll_read(self.stream, (&mut frame).limit(missing_bytes), cx)
             })
             .await?;
             charge.resize(frame.len());
         }
-        Ok(Frame { bytes: frame.into(), charge })
+        Ok(Frame { bytes: frame.into(), charge, growth })
     }
 }
 

@@ -9,6 +9,9 @@ use node::connection::timeouts::ConnectionGuard;
 pub(crate) const READ_BUFFER_BYTES: usize = 16 << 10;
 /// Memory charge per array element of a request, for the decoded element and its counterpart in the response.
 pub(crate) const ELEMENT_BYTES: usize = 256;
+/// Upper bound on the memory charge of a valid Produce request, as a multiple of its size. The worst case is a topic
+/// and a partition for each of the smallest batches, which is two elements in 78 bytes.
+pub(crate) const PRODUCE_PEAK_FACTOR: usize = 8;
 /// Maximum elements of a request or a response that a worker decodes or encodes itself. A helper thread handles more.
 pub(crate) const INLINE_ELEMENTS_MAX: usize = 4096;
 /// The same limit for the size of a message.
@@ -29,9 +32,11 @@ pub(crate) const IDLE_SECS_MAX: u32 = 600;
 /// until any of its connections closes (its issues 5456 and 5511). That helps only once its cache of coordinators has
 /// expired, which takes 15 s.
 pub(crate) const ADD_OFFSETS_IDLE_SECS_MAX: u32 = 18;
-/// Time for which a request may make no progress while it arrives or waits for memory, in seconds.
+/// Time for which a client may make no progress within a request, in seconds. It also limits a wait for memory for open
+/// requests or responses.
 pub(crate) const STALL_SECS_MAX: u32 = 30;
-/// Time for a whole request to arrive, even if it makes steady progress, in seconds.
+/// Time for a whole request to arrive, even if it makes steady progress, in seconds. It also limits a wait for memory
+/// for bodies, which a burst of producers can make long.
 pub(crate) const REQUEST_SECS_MAX: u32 = 120;
 /// Time for a new connection to authenticate if that is required, in seconds.
 const SETUP_SECS_MAX: u32 = 20;
@@ -78,7 +83,12 @@ impl<'a> Deadline<'a> {
 
     /// Sets the deadline to `secs` from now.
     pub(crate) fn set(&self, secs: u32) {
-        self.guard.connection.set_deadline(self.now().saturating_add(secs).min(self.setup_deadline.get()));
+        self.set_at(self.now().saturating_add(secs));
+    }
+
+    /// Sets the deadline to a time on the monitor's clock, in seconds.
+    pub(crate) fn set_at(&self, second: u32) {
+        self.guard.connection.set_deadline(second.min(self.setup_deadline.get()));
     }
 
     /// Removes the deadline, because the client now waits for the server.

@@ -7,6 +7,9 @@
 //!   a fair share of the free memory, so some always remains for the next client.
 //! - Memory that is already allocated uses [`BudgetClient::force_charge`], which may exceed the limit.
 //!
+//! A request that takes its memory in several steps uses a [`GrowthWaiter`]. With any other wait, requests that hold a
+//! part of their memory could fill the pool, and wait for each other.
+//!
 //! When a pool is full, the worker evicts the largest connections whose clients make no progress.
 //!
 //! Fair share: a connection may hold as much of a pool as remains free. One connection thus gets half of an
@@ -18,6 +21,7 @@
 mod charge;
 pub mod chunk;
 pub(crate) mod eviction;
+mod growth;
 mod stall_age;
 #[cfg(test)]
 mod tests;
@@ -37,6 +41,7 @@ use tokio::sync::Notify;
 
 use crate::auth::Access;
 pub use charge::Charge;
+pub use growth::GrowthWaiter;
 use stall_age::StallAges;
 pub use wait_queue::MemoryWaiter;
 use wait_queue::WaitQueue;
@@ -140,6 +145,15 @@ pub struct BudgetClient {
     is_share_enforced: Cell<bool>,
 }
 
+/// The memory that a request needs from a pool.
+#[derive(Debug, Clone, Copy)]
+struct Demand {
+    /// The bytes that it lacks.
+    bytes: usize,
+    /// The bytes that it has already. They count towards no share, so that it fits as if it were charged at once.
+    own_bytes: usize,
+}
+
 /// The result of checking a charge against a pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fit {
@@ -235,7 +249,7 @@ impl WorkerMemoryBudget {
         let mut needs_eviction = false;
         let now = self.seconds();
         let wakers = state.wait_queue.borrow_mut().wake_next(state.free(), |waiter, free| {
-            let fit = waiter.budget_client.fit_in(pool, waiter.bytes, free);
+            let fit = waiter.budget_client.fit_in(pool, waiter.demand, free);
             needs_eviction |= fit.needs_eviction() && waiter.evict_from <= now;
             fit
         });
@@ -254,6 +268,13 @@ impl WorkerMemoryBudget {
         let share = Rc::new(FairShare { held: PoolUsage::default(), budget: Rc::downgrade(self), holder });
         shares.insert(holder, Rc::downgrade(&share));
         Some(share)
+    }
+}
+
+impl Demand {
+    /// Returns the demand of a request that has no memory yet.
+    const fn new(bytes: usize) -> Self {
+        Self { bytes, own_bytes: 0 }
     }
 }
 
@@ -354,19 +375,21 @@ impl BudgetClient {
 
     /// Returns true unless the client's holder has used up its share of `pool`.
     pub(crate) fn has_share_left(&self, pool: MemoryPool) -> bool {
-        self.fits_share(pool, 0, self.budget.pool_state(pool).free())
+        self.fits_share(pool, Demand::new(0), self.budget.pool_state(pool).free())
     }
 
     fn has_share_of(&self, holder: Holder) -> bool {
         self.share.borrow().as_ref().map(|share| share.holder) == holder.has_share().then_some(holder)
     }
 
-    /// Returns true if the holder may add `bytes` while `free` bytes are free. Its last charge may exceed its share.
-    fn fits_share(&self, pool: MemoryPool, bytes: usize, free: usize) -> bool {
+    /// Returns true if the holder may add `demand` while `free` bytes are free. Its last charge may exceed its share.
+    fn fits_share(&self, pool: MemoryPool, Demand { bytes, own_bytes }: Demand, free: usize) -> bool {
         self.share.borrow().as_ref().is_none_or(|share| {
             let capacity = self.budget.pool_state(pool).bytes_max;
-            let occupancy = Occupancy { capacity, used: capacity.saturating_sub(free), held: share.held.get(pool) };
-            occupancy.held + bytes <= SMALL_BYTES || Pool::WorkerMemory.room(share.holder, occupancy) > 0
+            let held = share.held.get(pool);
+            let used = capacity.saturating_sub(free + own_bytes);
+            let occupancy = Occupancy { capacity, used, held: held - own_bytes };
+            held + bytes <= SMALL_BYTES || Pool::WorkerMemory.room(share.holder, occupancy) > 0
         })
     }
 
@@ -424,36 +447,32 @@ impl BudgetClient {
         self.fit(MemoryPool::of(category), bytes) == Fit::Yes
     }
 
-    /// Returns true if the pool has `bytes` free, regardless of fair shares and waiters.
-    pub fn has_free(&self, category: MemoryCategory, bytes: usize) -> bool {
-        bytes <= self.budget.pool_state(MemoryPool::of(category)).free()
-    }
-
     /// Returns true if the connection would hold at most `SMALL_BYTES` of the pool after a charge of `bytes`.
     pub(crate) fn holds_little(&self, category: MemoryCategory, bytes: usize) -> bool {
         self.account.held.get(MemoryPool::of(category)) + bytes <= SMALL_BYTES
     }
 
     fn fit(&self, pool: MemoryPool, bytes: usize) -> Fit {
-        self.fit_in(pool, bytes, self.budget.pool_state(pool).free())
+        self.fit_in(pool, Demand::new(bytes), self.budget.pool_state(pool).free())
     }
 
-    fn fit_in(&self, pool: MemoryPool, bytes: usize, free: usize) -> Fit {
+    fn fit_in(&self, pool: MemoryPool, demand: Demand, free: usize) -> Fit {
+        let Demand { bytes, own_bytes } = demand;
         if bytes > free {
             // A connection that holds very little may exceed the pool limit slightly.
             let (used, bytes_max) = self.budget.usage(pool);
             let is_small = self.account.held.get(pool) + bytes <= SMALL_BYTES;
             return if is_small && used + bytes <= bytes_max + bytes_max / 8 { Fit::Yes } else { Fit::PoolFull };
         }
-        let fits_connection = self.account.held.get(pool) + bytes <= SMALL_BYTES.max(free);
-        match (fits_connection, !self.is_share_enforced.get() || self.fits_share(pool, bytes, free)) {
+        let fits_connection = self.account.held.get(pool) + bytes <= SMALL_BYTES.max(free + own_bytes);
+        match (fits_connection, !self.is_share_enforced.get() || self.fits_share(pool, demand, free)) {
             (true, true) => Fit::Yes,
             (true, false) => Fit::OverShare { by_others: true },
             (false, _) => {
                 // Other connections are the cause if the charge would fit in an otherwise empty pool.
                 let held = self.account.held.get(pool);
                 let (_, bytes_max) = self.budget.usage(pool);
-                Fit::OverShare { by_others: 2 * held + bytes <= bytes_max }
+                Fit::OverShare { by_others: 2 * held - own_bytes + bytes <= bytes_max }
             }
         }
     }
@@ -498,7 +517,7 @@ pub const BATCH_BYTES_MAX: usize = 1 << 20;
 /// The most batches for which a reader reserves memory at a time, and for which a shard sizes one read.
 pub const READ_BATCHES: usize = 4;
 /// Usage up to this size is always within the fair share, however little is free.
-const SMALL_BYTES: usize = 64 << 10;
+pub const SMALL_BYTES: usize = 64 << 10;
 /// Time that a request waits for memory before it gets a 429.
 const MEMORY_WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(2);
 /// The number of such waits for a new read session. Together they stay below the 20 s after which clients give up.

@@ -14,7 +14,7 @@ use http::{HeaderName, HeaderValue};
 use http_body::Body;
 use model::{Failure, Unavailable};
 use node::connection::timeouts::ClientConnection;
-use node::memory::{BudgetClient, Charge, MemoryCategory, memory_busy_error};
+use node::memory::{BudgetClient, Charge, GrowthWaiter, MemoryCategory, SMALL_BYTES, memory_busy_error};
 use node::offload::{JobQueue, offload};
 use node::shutdown_phase::ShutdownPhase;
 use node::worker::Worker;
@@ -73,6 +73,12 @@ pub(crate) enum BodyContent {
 impl BodyLimit {
     fn too_large(&self) -> ApiError {
         ApiError::new(self.code, format!("request body is too large: at most {} bytes", self.bytes_max))
+    }
+
+    /// Returns the size that a body may reach after `len` bytes. `declared` is 0 if its length is unknown.
+    fn peak_bytes(&self, len: usize, declared: usize) -> usize {
+        // A small body does not wait for room that it will probably never use.
+        if declared == 0 && len > SMALL_BYTES { self.bytes_max } else { declared.max(len) }
     }
 
     /// Returns the length that a body declares in its first bytes, or 0.
@@ -177,6 +183,7 @@ async fn read_raw(
     let mut first = Bytes::new();
     let mut buffer = Vec::new();
     let mut len = 0;
+    let mut growth = GrowthWaiter::default();
     while !body.is_end_stream() {
         let frame = poll_fn(|cx| {
             let polled = Pin::new(&mut *body).poll_frame(cx);
@@ -198,18 +205,14 @@ async fn read_raw(
         if len > limit.bytes_max {
             return Err(limit.too_large());
         }
-        // The buffered data waits for the client, except while the server itself waits for memory.
-        if !charge.try_grow(data.len()) {
-            charge.mark_waiting_for_server();
-            let budget_client = Rc::clone(charge.budget_client());
-            charge.merge(budget_client.charge_or_wait(MemoryCategory::Bodies, data.len()).await?);
-        }
+        let start = [&buffer[..], &first[..]].into_iter().find(|part| !part.is_empty()).unwrap_or(&data);
+        let declared = declared.max(limit.declared_in(start));
+        let peak_bytes = if body.is_end_stream() { len } else { limit.peak_bytes(len, declared) };
+        growth.grow_or_wait(charge, data.len(), peak_bytes).await?;
         charge.record_progress();
         if len == data.len() {
             first = data;
         } else if !data.is_empty() {
-            let start = if buffer.is_empty() { &first[..] } else { &buffer[..] };
-            let declared = declared.max(limit.declared_in(start));
             length_prefix::reserve(&mut buffer, len, declared);
             buffer.extend_from_slice(&std::mem::take(&mut first));
             buffer.extend_from_slice(&data);

@@ -232,10 +232,14 @@ pub(crate) async fn read_unary_batch(caller: Caller<'_>, opened: OpenedRead) -> 
                 }
                 // No memory is available for the reply. Drop it, and read the records again once there is.
             }
+            let seen_tail = reply.tail.seq_num;
+            // Reads that keep their memory while they wait for more could fill the pool, and wait for each other.
+            drop(reply);
+            charge.resize(0);
             let budget_client = Rc::clone(charge.budget_client());
             charge.merge(budget_client.charge_or_wait(charge.category(), BATCH_BYTES_MAX).await?);
             let read = Read::continuation(target.clone(), seq_num, limits);
-            reply = client.continue_read(read, reply.tail.seq_num).await?;
+            reply = client.continue_read(read, seen_tail).await?;
             gaps.check(seq_num, &reply)?;
             reply = unpack_once(reply, seq_num, limits, &mut charge).await?;
             has_waited = is_at_tail;

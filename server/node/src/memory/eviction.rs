@@ -58,7 +58,7 @@ pub(crate) fn select_victims(
     let mut victims = Vec::new();
     candidates.sort_unstable_by_key(|candidate| std::cmp::Reverse((candidate.stalled, candidate.held)));
     for candidate in candidates.iter().filter(|candidate| candidate.stalled > 0) {
-        if remaining <= bytes_max / 8 * 5 {
+        if remaining <= bytes_max - bytes_freed_by_eviction(bytes_max) {
             return victims;
         }
         remaining = remaining.saturating_sub(candidate.held);
@@ -74,6 +74,11 @@ pub(crate) fn select_victims(
         victims.push(candidate);
     }
     victims
+}
+
+/// Returns the part of a pool of `bytes_max` that stalled clients cannot keep from others, in bytes.
+pub(super) const fn bytes_freed_by_eviction(bytes_max: usize) -> usize {
+    bytes_max / 8 * 3
 }
 
 impl WorkerMemoryBudget {

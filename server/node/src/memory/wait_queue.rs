@@ -2,19 +2,24 @@
 //!
 //! Waiters are woken in order, as many as fit. A waiter that is over its fair share is skipped. A waiter that needs
 //! more than is free blocks those behind it, so that large requests do not starve.
+//!
+//! Requests that hold a part of their memory come before all others, and the one that has grown last comes first.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll, Waker, ready};
 
 use super::eviction::STALL_SECS;
-use super::{BudgetClient, Charge, Fit, MemoryCategory, MemoryPool};
+use super::{BudgetClient, Charge, Demand, Fit, MemoryCategory, MemoryPool};
 
 /// The waiters of one pool.
 #[derive(Default)]
 pub(super) struct WaitQueue {
     waiting: BTreeMap<u64, QueueEntry>,
-    next_number: u64,
+    /// The number of waiters that have joined at the back.
+    arrived_count: u64,
+    /// The number of places at the front that have been issued.
+    front_places_count: u64,
     /// After the oldest waiters, the next scan continues at the first waiter with at least this number.
     scan_from: u64,
     /// Bytes reserved for waiters that were woken but have not polled yet.
@@ -28,11 +33,15 @@ pub(super) struct WaitQueue {
 pub(super) struct QueueEntry {
     waker: Waker,
     pub(super) budget_client: Rc<BudgetClient>,
-    pub(super) bytes: usize,
+    pub(super) demand: Demand,
     state: WaiterState,
     /// The second from which this waiter may trigger eviction.
     pub(super) evict_from: u32,
 }
+
+/// The right to wait ahead of all new requests, and of the places that were issued earlier.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct FrontPlace(u64);
 
 /// The state of a queue entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,6 +74,11 @@ impl WaitQueue {
 
     pub(super) const fn served_total(&self) -> u64 {
         self.served_total
+    }
+
+    pub(super) const fn issue_front_place(&mut self) -> FrontPlace {
+        self.front_places_count += 1;
+        FrontPlace(FIRST_BACK_NUMBER - self.front_places_count)
     }
 
     /// Returns true if new charges must join the queue.
@@ -110,7 +124,7 @@ impl WaitQueue {
             match fit(waiter, free.saturating_sub(self.reserved_bytes)) {
                 Fit::Yes => {
                     waiter.state = WaiterState::Woken;
-                    self.reserved_bytes += waiter.bytes;
+                    self.reserved_bytes += waiter.demand.bytes;
                     wakers.push(waiter.waker.clone());
                 }
                 Fit::PoolFull => {
@@ -123,21 +137,19 @@ impl WaitQueue {
         waiters.next().map(|(number, _)| *number)
     }
 
-    fn push(&mut self, budget_client: &Rc<BudgetClient>, bytes: usize, waker: Waker, evict_from: u32) -> u64 {
-        let number = self.next_number;
-        self.next_number += 1;
-        let budget_client = Rc::clone(budget_client);
-        let state = WaiterState::Waiting;
-        self.waiting.insert(number, QueueEntry { waker, budget_client, bytes, state, evict_from });
+    fn push(&mut self, entry: QueueEntry, place: Option<FrontPlace>) -> u64 {
+        let number = place.map_or(FIRST_BACK_NUMBER + self.arrived_count, |FrontPlace(number)| number);
+        self.arrived_count += u64::from(place.is_none());
+        self.waiting.insert(number, entry);
         number
     }
 
     /// Puts a waiter back into the waiting state after a poll that got no memory. The scan does not return to it, or
     /// frequent polls would keep the scan from the later waiters.
-    fn requeue(&mut self, number: u64, bytes: usize, waker: &Waker) {
+    fn requeue(&mut self, number: u64, demand: Demand, waker: &Waker) {
         let waiter = self.waiting.get_mut(&number).expect("a slot refers to a queued waiter");
         waiter.waker.clone_from(waker);
-        let previous_bytes = std::mem::replace(&mut waiter.bytes, bytes);
+        let previous_bytes = std::mem::replace(&mut waiter.demand, demand).bytes;
         if std::mem::replace(&mut waiter.state, WaiterState::Waiting) == WaiterState::Woken {
             self.reserved_bytes -= previous_bytes;
         }
@@ -146,7 +158,7 @@ impl WaitQueue {
     fn remove(&mut self, number: u64) {
         let waiter = self.waiting.remove(&number).expect("a slot refers to a queued waiter");
         if waiter.state == WaiterState::Woken {
-            self.reserved_bytes -= waiter.bytes;
+            self.reserved_bytes -= waiter.demand.bytes;
         }
         // If the waiters at the cursor keep giving up and rejoining, it never wraps around to those that it skipped.
         if number == self.scan_from {
@@ -178,7 +190,21 @@ impl MemoryWaiter {
         bytes: usize,
         cx: &Context<'_>,
     ) -> Poll<Charge> {
-        let pool = MemoryPool::of(category);
+        ready!(self.poll_turn(budget_client, MemoryPool::of(category), Demand::new(bytes), None, cx));
+        let charge = budget_client.force_charge(category, bytes);
+        self.leave();
+        Poll::Ready(charge)
+    }
+
+    /// Polls until `demand` may be charged. The caller must then leave the queue.
+    pub(super) fn poll_turn(
+        &mut self,
+        budget_client: &Rc<BudgetClient>,
+        pool: MemoryPool,
+        demand: Demand,
+        place: Option<FrontPlace>,
+        cx: &Context<'_>,
+    ) -> Poll<()> {
         let pool_state = budget_client.budget.pool_state(pool);
         let now = budget_client.budget.seconds();
         let (is_eligible, evict_from) = match &self.slot {
@@ -190,24 +216,28 @@ impl MemoryWaiter {
             None => {
                 let queue = pool_state.wait_queue.borrow();
                 let is_first = !queue.is_blocked() && !queue.has_reservations();
-                (bytes <= super::SMALL_BYTES || is_first, now + self.eviction_delay_secs)
+                (demand.bytes <= super::SMALL_BYTES || is_first, now + self.eviction_delay_secs)
             }
         };
-        let fit = budget_client.fit(pool, bytes);
-        if is_eligible && fit == Fit::Yes {
-            let charge = budget_client.force_charge(category, bytes);
+        let fit = budget_client.fit_in(pool, demand, pool_state.free());
+        if (is_eligible || place.is_some()) && fit == Fit::Yes {
             pool_state.wait_queue.borrow_mut().served_total += u64::from(self.slot.is_some());
-            self.leave();
-            return Poll::Ready(charge);
+            return Poll::Ready(());
         }
         if fit.needs_eviction() && evict_from <= now {
             budget_client.budget.request_eviction(pool);
         }
         match &self.slot {
-            Some(slot) => pool_state.wait_queue.borrow_mut().requeue(slot.number, bytes, cx.waker()),
+            Some(slot) => pool_state.wait_queue.borrow_mut().requeue(slot.number, demand, cx.waker()),
             None => {
-                let number =
-                    pool_state.wait_queue.borrow_mut().push(budget_client, bytes, cx.waker().clone(), evict_from);
+                let entry = QueueEntry {
+                    waker: cx.waker().clone(),
+                    budget_client: Rc::clone(budget_client),
+                    demand,
+                    state: WaiterState::Waiting,
+                    evict_from,
+                };
+                let number = pool_state.wait_queue.borrow_mut().push(entry, place);
                 self.slot = Some(WaitSlot { budget_client: Rc::clone(budget_client), pool, number });
             }
         }
@@ -231,5 +261,7 @@ impl Drop for MemoryWaiter {
     }
 }
 
+/// Waiters at the back of the queue count up from this number, and places at the front count down.
+const FIRST_BACK_NUMBER: u64 = 1 << 63;
 /// Maximum number of waiters that one scan examines. Each release of memory causes at most two scans.
 const SCAN_WAITERS_MAX: usize = 32;
