@@ -43,7 +43,7 @@ use super::limits::{
     ADD_OFFSETS_IDLE_SECS_MAX, Deadline, ELEMENT_BYTES, INLINE_ELEMENTS_MAX, REQUEST_SECS_MAX, RESPONSE_BYTES_MIN,
     RequestLimits, STALL_SECS_MAX,
 };
-use super::outcome::{LocalFuture, Outcome, small_outcome};
+use super::outcome::{EncodedResponse, LocalFuture, Outcome, small_outcome};
 use super::response_queue::{ResponseQueue, Ticket};
 use super::sasl::SaslSession;
 
@@ -283,13 +283,13 @@ impl<'a, S: AsyncRead + Unpin> RequestLoop<'a, S> {
     }
 
     /// Runs a handler, and cancels it if the client disconnects or the server closes its connections.
-    async fn run_while_wanted(&mut self, handled: LocalFuture<Outcome>) -> Outcome {
-        tokio::select! {
-            biased;
-            outcome = self.kafka.worker.services.shutdown.run_until(ShutdownPhase::Closing, handled) => {
-                outcome.unwrap_or(Err(CloseReason::Draining))
-            }
-            reason = self.reader.wait_for_disconnect() => Err(reason),
+    ///
+    /// After a disconnect, the request gets no response. Later ones still run, because they may be Produce requests.
+    async fn run_while_wanted(&self, handled: LocalFuture<Outcome>) -> Outcome {
+        let handled = self.kafka.worker.services.shutdown.run_until(ShutdownPhase::Closing, handled);
+        match self.guard.connection.run_until_hangup(handled).await {
+            Ok(outcome) => outcome.unwrap_or(Err(CloseReason::Draining)),
+            Err(_hangup) => Ok(EncodedResponse::default()),
         }
     }
 

@@ -62,14 +62,6 @@ impl<'a, S: AsyncRead + Unpin> FrameReader<'a, S> {
         Ok(Frame { bytes: self.buffer.split_to(len).freeze(), charge, growth: GrowthWaiter::default() })
     }
 
-    /// Reads ahead, and completes if the client disconnects. Never completes once the read buffer is full.
-    pub(crate) async fn wait_for_disconnect(&mut self) -> CloseReason {
-        match self.fill(READ_BUFFER_BYTES).await {
-            Ok(()) => std::future::pending().await,
-            Err(reason) => reason,
-        }
-    }
-
     /// Reads until the buffer holds at least `len` bytes.
     async fn fill(&mut self, len: usize) -> Result<(), CloseReason> {
         while self.buffer.len() < len {

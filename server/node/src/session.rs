@@ -5,7 +5,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::task::{Context, Waker};
+use std::task::{Context, Poll, Waker};
 
 use api::{ApiError, Code};
 use model::Pool;
@@ -165,6 +165,11 @@ impl SessionSlot {
     /// See [`Access::check`].
     pub fn check_token(&self) -> Result<(), ApiError> {
         Ok(self.access.check()?)
+    }
+
+    /// Polls for the error that ends a waiting session whose client has left. See [`ClientConnection::poll_hangup`].
+    pub fn poll_hangup(&self, cx: &mut Context<'_>) -> Poll<ApiError> {
+        self.session.connection.poll_hangup(cx)
     }
 
     /// Records a poll of the session's body, which means that the previous chunk was consumed.

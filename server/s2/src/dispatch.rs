@@ -642,8 +642,8 @@ async fn serve_control_plane(
         let lease_request = lease::parse_lease_request(parts, &body)?;
         // Release the body and its memory charge before a possibly long wait for the lease.
         drop((body, charge));
-        return lease::serve(Caller { services: &worker.services, access }, &*resolve_basin()?, stream, lease_request)
-            .await;
+        let caller = Caller { services: &worker.services, access };
+        return lease::serve(caller, connection, &*resolve_basin()?, stream, lease_request).await;
     }
     let request = ControlRequest { worker, connection, parts, body, access: access.clone() };
     match route {

@@ -10,6 +10,7 @@ pub(crate) mod unpack;
 pub(crate) mod wire;
 pub(crate) mod write_buf;
 
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -200,8 +201,12 @@ pub(crate) struct UnaryRead {
 /// Returns one batch as soon as it is available or the wait expires, and meters it.
 ///
 /// # Errors
-/// The read errors of the S2 API.
-pub(crate) async fn read_unary_batch(caller: Caller<'_>, opened: OpenedRead) -> Result<UnaryRead, ApiError> {
+/// The read errors of the S2 API, and 499 `client_hangup` if the client closes `connection` during the wait.
+pub(crate) async fn read_unary_batch(
+    caller: Caller<'_>,
+    connection: &ClientConnection,
+    opened: OpenedRead,
+) -> Result<UnaryRead, ApiError> {
     let services = caller.services;
     let OpenedRead { query, opened_at, record_cipher, first } = opened;
     let FirstReply { target, limits, gaps, unpacked: (first, rest), mut charge, is_routed } = first;
@@ -223,7 +228,8 @@ pub(crate) async fn read_unary_batch(caller: Caller<'_>, opened: OpenedRead) -> 
             }
             if is_at_tail {
                 let follow = Follow { target: target.clone(), from_seq_num: seq_num, limits };
-                reply = client.continue_read(follow, reply.tail.seq_num).await?;
+                let following = pin!(client.continue_read(follow, reply.tail.seq_num));
+                reply = connection.run_until_hangup(following).await??;
                 gaps.check(seq_num, &reply)?;
                 has_waited = true;
                 if charge.try_grow(reply_bytes(&reply)) {

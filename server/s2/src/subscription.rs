@@ -141,6 +141,12 @@ impl SubscriptionSession {
         if self.slot.check_token().is_err() || self.worker.services.shutdown.phase() > ShutdownPhase::Serving {
             outbox.wake_driver();
         }
+        if outbox.queued_bytes() == 0
+            && let Poll::Ready(error) = self.slot.poll_hangup(cx)
+        {
+            outbox.fail(error.clone(), &error);
+            outbox.close();
+        }
         let chunk = outbox.poll_chunk(cx);
         if matches!(chunk, Poll::Ready(Some(_))) {
             self.slot.on_yield();

@@ -8,7 +8,7 @@ use std::rc::{Rc, Weak};
 use std::task::{Context, Poll};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use tokio::io::{AsyncRead, AsyncWrite, BufReader, ReadBuf};
+use tokio::io::{AsyncBufRead as _, AsyncRead, AsyncWrite, BufReader, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
 
@@ -67,9 +67,29 @@ impl SocketProbe {
             SocketState::Open
         }
     }
+
+    /// Returns the state of the stream, in which a TLS `close_notify` counts as a close. If that is
+    /// [`SocketState::Open`], the task is woken when it changes. It replaces any other task that waits to read.
+    pub(super) fn watch(&self, cx: &mut Context<'_>) -> SocketState {
+        let Some(stream) = self.0.upgrade() else { return SocketState::Closed };
+        let has_data = stream.borrow_mut().poll_has_data(cx);
+        match has_data {
+            Poll::Pending => SocketState::Open,
+            Poll::Ready(Ok(true)) if self.state() != SocketState::Closed => SocketState::Unread,
+            Poll::Ready(Ok(_) | Err(_)) => SocketState::Closed,
+        }
+    }
 }
 
 impl ClientStream {
+    /// Polls for input without consuming it. Returns false at the end of the input.
+    fn poll_has_data(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<bool>> {
+        match self {
+            Self::Plain(stream) => stream.poll_peek(cx, &mut ReadBuf::new(&mut [0])).map_ok(|len| len > 0),
+            Self::Tls(stream) => Pin::new(&mut **stream).poll_fill_buf(cx).map_ok(|data| !data.is_empty()),
+        }
+    }
+
     fn socket(&self) -> BorrowedFd<'_> {
         match self {
             Self::Plain(stream) => stream.as_fd(),

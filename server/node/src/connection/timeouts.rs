@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use api::{ApiError, Code};
+use api::ApiError;
 use model::BasinId;
 use telemetry::metrics::WorkerMetrics;
 use tokio::sync::Notify;
@@ -22,7 +22,7 @@ use crate::auth::{Access, TokenCache};
 use crate::connection::h2_flood_guard::{InboundState, ReceivedFrames};
 use crate::connection::recv_buffer::RecvBuffer;
 use crate::connection::share::ConnectionShare;
-use crate::connection::stream::{ClientStream, SharedStream, SocketProbe, SocketState};
+use crate::connection::stream::{ClientStream, SharedStream, SocketProbe};
 use crate::connection::unauthenticated::{Progress, Unauthenticated, UnauthenticatedEntry};
 use crate::memory::eviction::{EvictionCandidate, select_victims};
 use crate::memory::{
@@ -55,8 +55,6 @@ const FLOOD_LOG_INTERVAL_SECS: u32 = 10;
 const EVICTION_LOG_INTERVAL_SECS: u32 = 10;
 /// Number of HTTP/2 frames that a connection may read before it yields to other tasks.
 const FRAMES_PER_POLL_MAX: u32 = 256;
-/// Number of times that a request lets its HTTP/2 connection read, in search of its cancellation.
-const CANCELLATION_POLLS_MAX: usize = 8;
 /// Minimum interval between eviction passes, so that an attack cannot keep the worker busy with them.
 const EVICTION_INTERVAL: Duration = Duration::from_millis(50);
 /// Grace period after a request head in which related frames may still arrive.
@@ -86,7 +84,9 @@ pub struct ClientConnection {
     /// The state that the appends of this connection share.
     pub caller: Rc<CallerConnection>,
     peer: Option<SocketAddr>,
-    socket: OnceCell<SocketProbe>,
+    pub(super) socket: OnceCell<SocketProbe>,
+    /// True if the next tick of the clock must wake the connection's task.
+    pub(super) wants_tick: Cell<bool>,
     seconds_at_start: u32,
     is_h2: Cell<bool>,
     /// HTTP/2 frames read in the current poll of the connection's task.
@@ -225,6 +225,7 @@ impl ConnectionMonitor {
             let stalled: Vec<_> = self.connections.borrow().values().filter(|c| c.is_stalled(now)).cloned().collect();
             stalled.iter().for_each(|c| self.close_stalled(c));
             self.connections.borrow().values().for_each(|c| c.drain_if_anonymous(now));
+            self.connections.borrow().values().filter(|c| c.wants_tick.take()).for_each(|c| c.wake());
             self.abort_unauthorized();
             on_tick(now);
             self.ticked.notify_waiters();
@@ -339,6 +340,7 @@ impl ClientConnection {
             caller: Rc::default(),
             peer: None,
             socket: OnceCell::new(),
+            wants_tick: Cell::new(false),
             seconds_at_start: now,
             is_h2: Cell::new(false),
             frames_this_poll: Cell::new(0),
@@ -372,34 +374,6 @@ impl ClientConnection {
         let (stream, probe) = SharedStream::new(stream);
         let _ = self.socket.set(probe);
         stream
-    }
-
-    /// Checks that the client still waits for a request that creates or deletes something.
-    ///
-    /// A node that was frozen finds requests whose clients have long repeated them elsewhere. Running one would undo
-    /// whatever the client has done since. If an HTTP/2 client has reset the request's stream, hyper drops this future.
-    ///
-    /// # Errors
-    /// 499 `client_hangup` if the client has closed its side of the connection.
-    pub async fn check_client_waits(&self) -> Result<(), ApiError> {
-        let Some(socket) = self.socket.get() else { return Ok(()) };
-        let mut state = socket.state();
-        if self.is_h2() {
-            for _ in 0..CANCELLATION_POLLS_MAX {
-                let has_unread_frames = state == SocketState::Unread || self.should_yield();
-                tokio::task::yield_now().await;
-                if !has_unread_frames {
-                    break;
-                }
-                state = socket.state();
-            }
-        }
-        if state == SocketState::Closed {
-            let reason = "the client has closed its side of the connection, so the request was not started; keep it \
-                          open until the response arrives";
-            return Err(ApiError::new(Code::ClientHangup, reason));
-        }
-        Ok(())
     }
 
     /// Returns the budget client for a request on this connection with `access`, in `basin`.

@@ -11,9 +11,11 @@ use engine::event::{BasinInfo, LeaseInfo};
 use model::lease::{LeaseDuration, LeaseHolder};
 use model::{Failure, FencingToken, Pool, StreamName, Unavailable};
 use ring::rand::{SecureRandom, SystemRandom};
+use telemetry::task;
 use tokio::time::Instant;
 
 use super::Caller;
+use crate::connection::timeouts::ClientConnection;
 use crate::pool::Permits;
 use crate::shard_client::router::check_not_deleting;
 use crate::shutdown_phase::ShutdownPhase;
@@ -107,9 +109,11 @@ pub fn lost_message(stream: &StreamName) -> String {
 /// Executes a lease request.
 ///
 /// # Errors
-/// 404 `stream_not_found`, 409 if the stream or its basin is being deleted, 429, and the errors of an append.
+/// 404 `stream_not_found`, 409 if the stream or its basin is being deleted, 429, and the errors of an append. 499
+/// `client_hangup` if the client closes `connection` before it has acquired the lease.
 pub async fn execute_lease_command(
     caller: Caller<'_>,
+    connection: &ClientConnection,
     basin: &BasinInfo,
     stream: StreamName,
     command: LeaseCommand,
@@ -120,7 +124,7 @@ pub async fn execute_lease_command(
     Ok(match command {
         LeaseCommand::Acquire(holder, duration, wait) => {
             let request = call::AcquireLease { target, holder, duration, token: new_token()? };
-            acquire(caller, request, wait).await?
+            connection.run_until_hangup(Box::pin(acquire(caller, connection, request, wait))).await??
         }
         LeaseCommand::Renew(token, duration) => {
             let renewed = client.request(call::RenewLease { target, token, duration }).await?;
@@ -135,11 +139,16 @@ pub async fn execute_lease_command(
 }
 
 /// Retries until the lease is granted or the wait expires. Waiters are not queued: the first to retry gets the lease.
-async fn acquire(caller: Caller<'_>, request: call::AcquireLease, wait: Duration) -> Result<LeaseOutcome, ApiError> {
+async fn acquire(
+    caller: Caller<'_>,
+    connection: &ClientConnection,
+    request: call::AcquireLease,
+    wait: Duration,
+) -> Result<LeaseOutcome, ApiError> {
     let until = Instant::now() + wait;
     let mut waiting = None;
     loop {
-        let lease = match caller.shard_client().request(request.clone()).await? {
+        let lease = match try_acquire(caller, connection, &request).await? {
             Acquisition::Acquired(lease) => return Ok(LeaseOutcome::Acquired(lease, request.token)),
             Acquisition::Held(lease) => lease,
         };
@@ -157,6 +166,49 @@ async fn acquire(caller: Caller<'_>, request: call::AcquireLease, wait: Duration
         let pause = Duration::from_millis(lease.expires_in_ms.max(1)).min(POLL_INTERVAL).min(remaining);
         // Wake up immediately if the server starts draining.
         let _ = caller.services.shutdown.run_until(ShutdownPhase::Draining, tokio::time::sleep(pause)).await;
+    }
+}
+
+/// Makes one attempt, unless the client has left.
+async fn try_acquire(
+    caller: Caller<'_>,
+    connection: &ClientConnection,
+    request: &call::AcquireLease,
+) -> Result<Acquisition, ApiError> {
+    connection.check_client_waits().await?;
+    let mut guard = ReleaseGuard { caller, request: Some(request) };
+    let result = caller.shard_client().request(request.clone()).await;
+    if matches!(result, Ok(Acquisition::Acquired(_))) {
+        connection.check_client_waits().await?;
+    }
+    guard.request = None;
+    Ok(result?)
+}
+
+/// Releases the lease of a client that leaves during an attempt, because nobody would ever have its token.
+///
+/// The release follows the attempt to the leader, which ignores it unless the attempt has succeeded. If it fails, or if
+/// the client's share of the waiting requests is used up, the lease stays until it expires.
+struct ReleaseGuard<'a> {
+    caller: Caller<'a>,
+    /// `None` once the client is about to get the result.
+    request: Option<&'a call::AcquireLease>,
+}
+
+impl Drop for ReleaseGuard<'_> {
+    fn drop(&mut self) {
+        let Some(request) = self.request else { return };
+        let Caller { services, access } = self.caller;
+        let Some(permit) = services.lease_waits.0.try_acquire(access.holder()) else { return };
+        let release = call::ReleaseLease { target: request.target.clone(), token: request.token.clone() };
+        let shard_client = services.shard_client.clone();
+        let access = access.clone();
+        task::spawn("abandoned lease", async move {
+            let _permit = permit;
+            if let Err(error) = shard_client.authorized(&access).request(release).await {
+                tracing::debug!(%error, "cannot release the lease of a client that has left");
+            }
+        });
     }
 }
 

@@ -44,7 +44,7 @@ impl GrpcCall<'_> {
         let name = self.full_stream_name(stream)?;
         let (access, basin) = self.authorize_call(operations, basin, Some(&name))?;
         let caller = self.caller_with(&access);
-        match execute_lease_command(caller, &basin, name.clone(), request).await? {
+        match execute_lease_command(caller, self.connection, &basin, name.clone(), request).await? {
             LeaseOutcome::Acquired(lease, token) => Ok(CallOutput::from_message(&v1::AcquireLeaseResponse {
                 lease: Some(lease_to_proto(&lease)),
                 token: token.as_str().to_owned(),

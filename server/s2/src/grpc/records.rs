@@ -64,7 +64,7 @@ impl GrpcCall<'_> {
         let opened = self.start_read(&read, query.unary(), MemoryCategory::Reads).await?;
         let leader = services.shard_client.leader_hint(opened.target());
         let UnaryRead { batch, tail: _, is_incomplete, latest_tail, charge } =
-            read_unary_batch(self.caller_with(&read.access), opened).await?;
+            read_unary_batch(self.caller_with(&read.access), self.connection, opened).await?;
         // Check the token again, because the read may have waited for up to a minute.
         read.access.check()?;
         let runs = batch.map(|batch| batch.runs).unwrap_or_default();

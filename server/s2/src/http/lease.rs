@@ -8,6 +8,7 @@ use engine::event::{BasinInfo, LeaseInfo};
 use http::request::Parts;
 use http::{Method, StatusCode};
 use model::StreamName;
+use node::connection::timeouts::ClientConnection;
 use node::service::Caller;
 use node::service::leases::{LeaseCommand, LeaseOutcome, execute_lease_command, held_message, lost_message};
 use schemars::JsonSchema;
@@ -23,6 +24,7 @@ use crate::response::{self, HttpResponse, header};
 /// See [`execute_lease_command`].
 pub(crate) async fn serve(
     caller: Caller<'_>,
+    connection: &ClientConnection,
     basin: &BasinInfo,
     stream: StreamName,
     request: LeaseCommand,
@@ -32,7 +34,7 @@ pub(crate) async fn serve(
         caller.access.strip_prefix_from_message(&mut message);
         message
     };
-    Ok(match execute_lease_command(caller, basin, stream, request).await? {
+    Ok(match execute_lease_command(caller, connection, basin, stream, request).await? {
         LeaseOutcome::Acquired(lease, token) => {
             let mut lease_json = lease_to_json(&lease);
             lease_json["token"] = token.as_str().into();

@@ -75,7 +75,7 @@ pub(crate) async fn read(
                 open_read(caller, headers, basin, target, query.unary(), &budget_client, MemoryCategory::Reads).await?;
             worker.services.meters.record_basin(basin.id, &basin.name, Meter::READ_UNARY, 1);
             let stream_id = opened.public_stream_id();
-            let mut response = unary_response(caller, opened, wire, format).await?;
+            let mut response = unary_response(caller, connection, opened, wire, format).await?;
             response.headers_mut().insert(STREAM_ID, stream_id.into());
             // Check the token again, because the read may have waited for up to a minute.
             access.check()?;
@@ -121,11 +121,13 @@ async fn find_target(
 
 async fn unary_response(
     caller: Caller<'_>,
+    connection: &ClientConnection,
     opened: OpenedRead,
     wire: negotiate::BodyEncoding,
     format: api::Format,
 ) -> Result<HttpResponse, ApiError> {
-    let UnaryRead { batch, tail, is_incomplete, latest_tail: _, mut charge } = read_unary_batch(caller, opened).await?;
+    let UnaryRead { batch, tail, is_incomplete, latest_tail: _, mut charge } =
+        read_unary_batch(caller, connection, opened).await?;
     let stored_bytes: usize = batch.iter().flat_map(|batch| &batch.runs).map(Bytes::len).sum();
     let is_slow = wire == negotiate::BodyEncoding::Json && stored_bytes > INLINE_JSON_BYTES_MAX;
     let encoded = offload_if(is_slow, JobQueue::Reads(charge.holder()), move || encode(batch, tail, wire, format));

@@ -184,6 +184,11 @@ impl ReadCursor {
         self.heartbeat_due |= matches!(self.state, ReadCursorState::AtTail | ReadCursorState::Following(_));
     }
 
+    /// Returns true if the cursor waits for new records.
+    pub(crate) const fn is_following(&self) -> bool {
+        matches!(self.state, ReadCursorState::Following(_))
+    }
+
     /// Returns the budget client that the cursor's memory is charged to.
     pub(crate) const fn budget_client(&self) -> &Rc<BudgetClient> {
         &self.budget_client

@@ -106,6 +106,15 @@ impl ReadSession {
         }
         // The bytes that are ready are sent even if more are pending.
         let _ = self.poll_fill(cx);
+        // A client that has closed only its sending side still gets the records that exist.
+        if !self.is_finished
+            && self.job.is_none()
+            && self.buffer.len() == 0
+            && self.cursor.is_following()
+            && let Poll::Ready(error) = self.slot.poll_hangup(cx)
+        {
+            self.fail(&error);
+        }
         let ready_bytes = self.buffer.len();
         // Re-encoded data does not pin the shard's buffers.
         self.buffer_charge.resize(if self.wire.is_zero_copy() && self.record_cipher.is_none() {

@@ -58,7 +58,7 @@ impl Outbox {
         self.buffer.len() >= QUEUED_BYTES_MAX
     }
 
-    /// Returns ready once the response body has been dropped. Otherwise, registers the driver's task.
+    /// Returns ready after [`Self::close`]. Otherwise, registers the driver's task.
     pub(super) fn poll_closed(&mut self, cx: &Context<'_>) -> Poll<()> {
         self.driver = Some(cx.waker().clone());
         if self.is_closed { Poll::Ready(()) } else { Poll::Pending }
@@ -130,7 +130,7 @@ impl Outbox {
         Poll::Ready(Some(ResponseChunk::new(chunk, charge)))
     }
 
-    /// Records that the response body is gone, which stops the driver.
+    /// Records that the client or the response body is gone, which stops the driver.
     pub(super) fn close(&mut self) {
         self.is_closed = true;
         self.wake_driver();

@@ -158,7 +158,7 @@ pub(super) fn read() -> OperationSpec {
     let resume = "For server-sent events: the ID of the last event received. The read resumes after it, and the records \
      already delivered count towards the limits.";
     record_operation("read", "Read records", description)
-        .errors(&[api::Code::RecordsRemoved])
+        .errors(&[api::Code::RecordsRemoved, api::Code::ClientHangup])
         .query(ReadQuery::parameters())
         .query(vec![ResumeQuery::stream_id_parameter(), ResumeQuery::keepalive_parameter()])
         .header(format())
