@@ -8,3 +8,4 @@ mod share;
 pub mod stream;
 pub mod timeouts;
 pub mod unauthenticated;
+mod unsent_limit;

@@ -12,6 +12,8 @@ use tokio::io::{AsyncBufRead as _, AsyncRead, AsyncWrite, BufReader, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
 
+use super::unsent_limit::UnsentLimit;
+
 /// The socket of a client, after the PROXY protocol header and the TLS handshake.
 pub enum ClientStream {
     /// A connection without TLS.
@@ -27,7 +29,10 @@ pub enum ClientStream {
 pub type ConnectionFuture = Pin<Box<dyn Future<Output = ()>>>;
 
 /// A [`ClientStream`] whose socket a [`SocketProbe`] can inspect, while the protocol owns the stream.
-pub struct SharedStream(Rc<RefCell<ClientStream>>);
+pub struct SharedStream {
+    stream: Rc<RefCell<ClientStream>>,
+    unsent_limit: UnsentLimit,
+}
 
 /// Inspects the socket of a [`SharedStream`], without keeping it open.
 pub struct SocketProbe(Weak<RefCell<ClientStream>>);
@@ -46,9 +51,17 @@ impl SharedStream {
     /// Returns the stream with its probe.
     #[must_use]
     pub fn new(stream: ClientStream) -> (Self, SocketProbe) {
+        let unsent_limit = UnsentLimit::new(stream.socket());
         let stream = Rc::new(RefCell::new(stream));
         let probe = SocketProbe(Rc::downgrade(&stream));
-        (Self(stream), probe)
+        (Self { stream, unsent_limit }, probe)
+    }
+
+    fn record_write(&mut self, polled: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+        if let Poll::Ready(Ok(bytes)) = polled {
+            self.unsent_limit.record_write(self.stream.borrow().socket(), bytes);
+        }
+        polled
     }
 }
 
@@ -101,7 +114,7 @@ impl ClientStream {
 /// Evaluates an expression with the stream of either kind.
 macro_rules! with_stream {
     ($shared:expr, $stream:ident => $call:expr) => {
-        match &mut *$shared.0.borrow_mut() {
+        match &mut *$shared.stream.borrow_mut() {
             ClientStream::Plain($stream) => $call,
             ClientStream::Tls($stream) => $call,
         }
@@ -116,7 +129,8 @@ impl AsyncRead for SharedStream {
 
 impl AsyncWrite for SharedStream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        with_stream!(self, stream => Pin::new(stream).poll_write(cx, buf))
+        let polled = with_stream!(self, stream => Pin::new(stream).poll_write(cx, buf));
+        self.get_mut().record_write(polled)
     }
 
     fn poll_write_vectored(
@@ -124,7 +138,8 @@ impl AsyncWrite for SharedStream {
         cx: &mut Context<'_>,
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        with_stream!(self, stream => Pin::new(stream).poll_write_vectored(cx, bufs))
+        let polled = with_stream!(self, stream => Pin::new(stream).poll_write_vectored(cx, bufs));
+        self.get_mut().record_write(polled)
     }
 
     fn is_write_vectored(&self) -> bool {
