@@ -110,7 +110,7 @@ def test_a_forwarded_read_stays_charged_until_its_leader_is_gone(tmp_path, drive
 
 
 def test_a_congested_shard_drops_only_the_appends_that_nobody_waits_for(tmp_path, driver):
-    server = DriveServer(tmp_path / "data", driver, [*SMALL, "--shards", "1"])
+    server = DriveServer(tmp_path / "data", driver, ["--shards", "1", *SMALL[2:]])
     server.drive("add")
     server.binary = faults_binary()
     stall = tmp_path / "stall"
