@@ -5,6 +5,7 @@ The disk stalls while a file exists, so no test depends on how long a request ta
 """
 
 import concurrent.futures
+import time
 
 import pytest
 
@@ -110,18 +111,24 @@ def test_a_forwarded_read_stays_charged_until_its_leader_is_gone(tmp_path, drive
 
 
 def test_a_congested_shard_drops_only_the_appends_that_nobody_waits_for(tmp_path, driver):
-    server = DriveServer(tmp_path / "data", driver, ["--shards", "1", *SMALL[2:]])
+    server = DriveServer(tmp_path / "data", driver, SMALL)
     server.drive("add")
     server.binary = faults_binary()
     stall = tmp_path / "stall"
     server.environment["MILLRACE_FAULTS"] = f"write:stall:while={stall},watchdog:limit=600000"
     with server, concurrent.futures.ThreadPoolExecutor(FLOOD_COUNT) as pool:
         basin = raw_http.Account(server.target).create_basin(name="noisy-basin")
-        flooded, stream = (basin.create_stream(name=name) for name in ("flooded", "s"))
+        stream = basin.create_stream(name="s")
         stall.touch()
-        flood = [pool.submit(flooded.append, "x" * 1_000_000) for _ in range(FLOOD_COUNT)]
+        flood = [pool.submit(stream.append, "x" * 1_000_000) for _ in range(FLOOD_COUNT)]
         wait_until(lambda: charged(server, "bodies") > FLOOD_COUNT * 1_000_000, "the flood has arrived")
-        wait_until(lambda: 8 < server.metric(WAITING) <= server.metric(QUEUED), "appends wait for the window")
+
+        def is_flood_queued():
+            queued_before = server.metric(QUEUED)
+            time.sleep(1)
+            return server.metric(QUEUED) == queued_before > 0
+
+        wait_until(is_flood_queued, "the flood waits for the window")
 
         def send(connection, text, headers=()):
             queued_before = server.metric(QUEUED)
@@ -136,9 +143,11 @@ def test_a_congested_shard_drops_only_the_appends_that_nobody_waits_for(tmp_path
         with raw_h2.Connection(server.target) as connection:
             connection.send(raw_h2.frame(raw_h2.RST_STREAM, 0, send(connection, b"reset"), CANCEL))
             send(connection, b"expired", {"grpc-timeout": "1S"})
+            time.sleep(1)
+            stall.unlink()
+            assert {response.result().status for response in flood} == {200}
             wait_until(lambda: server.metric("millrace_shard_shed_appends_total") == 2, "two appends are refused")
-        stall.unlink()
-        assert {response.result().status for response in flood} == {200}
         wait_until(lambda: server.metric(WAITING) == 0, "nothing waits")
-        assert stream.append("last").status == 200
-        assert [record["body"] for record in stream.read(seq_num=0).json()["records"]] == ["closed", "last"]
+        assert stream.append("last").json()["start"]["seq_num"] == FLOOD_COUNT + 1
+        bodies = [stream.read(seq_num=n, count=1).json()["records"][0]["body"] for n in range(FLOOD_COUNT + 1)]
+        assert [body for body in bodies if len(body) < 100] == ["closed"]
