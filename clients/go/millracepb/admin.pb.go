@@ -1946,7 +1946,7 @@ type HistoryPoint struct {
 	ReadLatency *LatencyPercentiles `protobuf:"bytes,9,opt,name=read_latency,json=readLatency,proto3" json:"read_latency,omitempty"`
 	// The stages of appends on each node that had any, for at most the eight nodes on which they took longest.
 	Stages []*NodeStages `protobuf:"bytes,10,rep,name=stages,proto3" json:"stages,omitempty"`
-	// True if the figures of a node are missing, because it is unreachable or has restarted. The rates are then only
+	// True if the samples of a node are missing, because it is unreachable or has restarted. The rates are then only
 	// lower bounds.
 	IsPartial     bool `protobuf:"varint,11,opt,name=is_partial,json=isPartial,proto3" json:"is_partial,omitempty"`
 	unknownFields protoimpl.UnknownFields

@@ -28,7 +28,7 @@ const (
 //
 // - `no_effect` is true.
 // - The method has the idempotency level NO_SIDE_EFFECTS or IDEMPOTENT.
-// - The request is an append with a `writer`.
+// - The request is an append with a `writer` or an `idempotency_key`, or an acquisition with an `attempt_id`.
 //
 // A status without an ErrorDetail comes from the client's gRPC library or from a proxy. Its outcome is unknown.
 type ErrorDetail struct {
@@ -50,6 +50,7 @@ type ErrorDetail struct {
 	//	*ErrorDetail_NextSeqNum
 	//	*ErrorDetail_Tail
 	//	*ErrorDetail_Lease
+	//	*ErrorDetail_Epoch
 	Cause         isErrorDetail_Cause `protobuf_oneof:"cause"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -156,6 +157,15 @@ func (x *ErrorDetail) GetLease() *Lease {
 	return nil
 }
 
+func (x *ErrorDetail) GetEpoch() uint64 {
+	if x != nil {
+		if x, ok := x.Cause.(*ErrorDetail_Epoch); ok {
+			return x.Epoch
+		}
+	}
+	return 0
+}
+
 type isErrorDetail_Cause interface {
 	isErrorDetail_Cause()
 }
@@ -180,6 +190,11 @@ type ErrorDetail_Lease struct {
 	Lease *Lease `protobuf:"bytes,8,opt,name=lease,proto3,oneof"`
 }
 
+type ErrorDetail_Epoch struct {
+	// For `epoch_mismatch`: the stream's current epoch.
+	Epoch uint64 `protobuf:"varint,9,opt,name=epoch,proto3,oneof"`
+}
+
 func (*ErrorDetail_FencingToken) isErrorDetail_Cause() {}
 
 func (*ErrorDetail_NextSeqNum) isErrorDetail_Cause() {}
@@ -188,11 +203,13 @@ func (*ErrorDetail_Tail) isErrorDetail_Cause() {}
 
 func (*ErrorDetail_Lease) isErrorDetail_Cause() {}
 
+func (*ErrorDetail_Epoch) isErrorDetail_Cause() {}
+
 var File_millrace_v1_errors_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_errors_proto_rawDesc = "" +
 	"\n" +
-	"\x18millrace/v1/errors.proto\x12\vmillrace.v1\x1a\x18millrace/v1/leases.proto\x1a\x1amillrace/v1/position.proto\"\xaf\x02\n" +
+	"\x18millrace/v1/errors.proto\x12\vmillrace.v1\x1a\x18millrace/v1/leases.proto\x1a\x1amillrace/v1/position.proto\"\xc7\x02\n" +
 	"\vErrorDetail\x12\x12\n" +
 	"\x04code\x18\x01 \x01(\tR\x04code\x12\x1b\n" +
 	"\tno_effect\x18\x02 \x01(\bR\bnoEffect\x12\x1c\n" +
@@ -202,7 +219,8 @@ const file_millrace_v1_errors_proto_rawDesc = "" +
 	"\fnext_seq_num\x18\x06 \x01(\x04H\x00R\n" +
 	"nextSeqNum\x12+\n" +
 	"\x04tail\x18\a \x01(\v2\x15.millrace.v1.PositionH\x00R\x04tail\x12*\n" +
-	"\x05lease\x18\b \x01(\v2\x12.millrace.v1.LeaseH\x00R\x05leaseB\a\n" +
+	"\x05lease\x18\b \x01(\v2\x12.millrace.v1.LeaseH\x00R\x05lease\x12\x16\n" +
+	"\x05epoch\x18\t \x01(\x04H\x00R\x05epochB\a\n" +
 	"\x05causeB;\n" +
 	"\x0fdev.millrace.v1P\x01Z&millrace.example/clients/go/millracepbb\x06proto3"
 
@@ -246,6 +264,7 @@ func file_millrace_v1_errors_proto_init() {
 		(*ErrorDetail_NextSeqNum)(nil),
 		(*ErrorDetail_Tail)(nil),
 		(*ErrorDetail_Lease)(nil),
+		(*ErrorDetail_Epoch)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{

@@ -26,7 +26,8 @@ type Lease struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name that the holder gave itself.
 	Holder string `protobuf:"bytes,1,opt,name=holder,proto3" json:"holder,omitempty"`
-	// A number that grows with each grant of this stream's lease, also across a restore. It is not consecutive.
+	// A number that grows with each grant of this stream's lease, also across a restore and when the stream is deleted
+	// and created again. It is not consecutive, and less than 2^53. Use it as the `epoch` of appends to other streams.
 	Generation uint64 `protobuf:"varint,2,opt,name=generation,proto3" json:"generation,omitempty"`
 	// The time for which the lease lasts without renewal, in milliseconds.
 	DurationMs uint64 `protobuf:"varint,3,opt,name=duration_ms,json=durationMs,proto3" json:"duration_ms,omitempty"`
@@ -106,7 +107,11 @@ type AcquireLeaseRequest struct {
 	// The time for which the lease lasts without renewal, 1,000 to 3,600,000 milliseconds.
 	DurationMs uint64 `protobuf:"varint,4,opt,name=duration_ms,json=durationMs,proto3" json:"duration_ms,omitempty"`
 	// The time to wait if the lease is held, at most 60,000 milliseconds.
-	WaitMs        uint64 `protobuf:"varint,5,opt,name=wait_ms,json=waitMs,proto3" json:"wait_ms,omitempty"`
+	WaitMs uint64 `protobuf:"varint,5,opt,name=wait_ms,json=waitMs,proto3" json:"wait_ms,omitempty"`
+	// A random string of at most 128 bytes that identifies this acquisition, or empty for none. If the lease is held
+	// because of an earlier call with the same ID and holder, this call renews and returns that lease. Choose a new ID
+	// for each acquisition, and keep it for the retries. It needs feature level 5 (see `PingResponse.feature_level`).
+	AttemptId     string `protobuf:"bytes,6,opt,name=attempt_id,json=attemptId,proto3" json:"attempt_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -174,6 +179,13 @@ func (x *AcquireLeaseRequest) GetWaitMs() uint64 {
 		return x.WaitMs
 	}
 	return 0
+}
+
+func (x *AcquireLeaseRequest) GetAttemptId() string {
+	if x != nil {
+		return x.AttemptId
+	}
+	return ""
 }
 
 // The response of AcquireLease.
@@ -552,6 +564,107 @@ func (x *GetLeaseResponse) GetLease() *Lease {
 	return nil
 }
 
+// The request of ClearEpoch.
+type ClearEpochRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the basin.
+	Basin string `protobuf:"bytes,1,opt,name=basin,proto3" json:"basin,omitempty"`
+	// The name of the stream.
+	Stream string `protobuf:"bytes,2,opt,name=stream,proto3" json:"stream,omitempty"`
+	// The stream's current epoch. The error `epoch_mismatch` reports it.
+	Epoch         uint64 `protobuf:"varint,3,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ClearEpochRequest) Reset() {
+	*x = ClearEpochRequest{}
+	mi := &file_millrace_v1_leases_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ClearEpochRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ClearEpochRequest) ProtoMessage() {}
+
+func (x *ClearEpochRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_leases_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ClearEpochRequest.ProtoReflect.Descriptor instead.
+func (*ClearEpochRequest) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_leases_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *ClearEpochRequest) GetBasin() string {
+	if x != nil {
+		return x.Basin
+	}
+	return ""
+}
+
+func (x *ClearEpochRequest) GetStream() string {
+	if x != nil {
+		return x.Stream
+	}
+	return ""
+}
+
+func (x *ClearEpochRequest) GetEpoch() uint64 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
+}
+
+// The response of ClearEpoch.
+type ClearEpochResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ClearEpochResponse) Reset() {
+	*x = ClearEpochResponse{}
+	mi := &file_millrace_v1_leases_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ClearEpochResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ClearEpochResponse) ProtoMessage() {}
+
+func (x *ClearEpochResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_leases_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ClearEpochResponse.ProtoReflect.Descriptor instead.
+func (*ClearEpochResponse) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_leases_proto_rawDescGZIP(), []int{10}
+}
+
 var File_millrace_v1_leases_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_leases_proto_rawDesc = "" +
@@ -564,14 +677,16 @@ const file_millrace_v1_leases_proto_rawDesc = "" +
 	"generation\x12\x1f\n" +
 	"\vduration_ms\x18\x03 \x01(\x04R\n" +
 	"durationMs\x12\"\n" +
-	"\rexpires_in_ms\x18\x04 \x01(\x04R\vexpiresInMs\"\x95\x01\n" +
+	"\rexpires_in_ms\x18\x04 \x01(\x04R\vexpiresInMs\"\xb4\x01\n" +
 	"\x13AcquireLeaseRequest\x12\x14\n" +
 	"\x05basin\x18\x01 \x01(\tR\x05basin\x12\x16\n" +
 	"\x06stream\x18\x02 \x01(\tR\x06stream\x12\x16\n" +
 	"\x06holder\x18\x03 \x01(\tR\x06holder\x12\x1f\n" +
 	"\vduration_ms\x18\x04 \x01(\x04R\n" +
 	"durationMs\x12\x17\n" +
-	"\await_ms\x18\x05 \x01(\x04R\x06waitMs\"V\n" +
+	"\await_ms\x18\x05 \x01(\x04R\x06waitMs\x12\x1d\n" +
+	"\n" +
+	"attempt_id\x18\x06 \x01(\tR\tattemptId\"V\n" +
 	"\x14AcquireLeaseResponse\x12(\n" +
 	"\x05lease\x18\x01 \x01(\v2\x12.millrace.v1.LeaseR\x05lease\x12\x14\n" +
 	"\x05token\x18\x02 \x01(\tR\x05token\"\x8d\x01\n" +
@@ -593,13 +708,20 @@ const file_millrace_v1_leases_proto_rawDesc = "" +
 	"\x05basin\x18\x01 \x01(\tR\x05basin\x12\x16\n" +
 	"\x06stream\x18\x02 \x01(\tR\x06stream\"<\n" +
 	"\x10GetLeaseResponse\x12(\n" +
-	"\x05lease\x18\x01 \x01(\v2\x12.millrace.v1.LeaseR\x05lease2\xda\x02\n" +
+	"\x05lease\x18\x01 \x01(\v2\x12.millrace.v1.LeaseR\x05lease\"W\n" +
+	"\x11ClearEpochRequest\x12\x14\n" +
+	"\x05basin\x18\x01 \x01(\tR\x05basin\x12\x16\n" +
+	"\x06stream\x18\x02 \x01(\tR\x06stream\x12\x14\n" +
+	"\x05epoch\x18\x03 \x01(\x04R\x05epoch\"\x14\n" +
+	"\x12ClearEpochResponse2\xa9\x03\n" +
 	"\fLeaseService\x12S\n" +
 	"\fAcquireLease\x12 .millrace.v1.AcquireLeaseRequest\x1a!.millrace.v1.AcquireLeaseResponse\x12R\n" +
 	"\n" +
 	"RenewLease\x12\x1e.millrace.v1.RenewLeaseRequest\x1a\x1f.millrace.v1.RenewLeaseResponse\"\x03\x90\x02\x02\x12S\n" +
 	"\fReleaseLease\x12 .millrace.v1.ReleaseLeaseRequest\x1a!.millrace.v1.ReleaseLeaseResponse\x12L\n" +
-	"\bGetLease\x12\x1c.millrace.v1.GetLeaseRequest\x1a\x1d.millrace.v1.GetLeaseResponse\"\x03\x90\x02\x01B;\n" +
+	"\bGetLease\x12\x1c.millrace.v1.GetLeaseRequest\x1a\x1d.millrace.v1.GetLeaseResponse\"\x03\x90\x02\x01\x12M\n" +
+	"\n" +
+	"ClearEpoch\x12\x1e.millrace.v1.ClearEpochRequest\x1a\x1f.millrace.v1.ClearEpochResponseB;\n" +
 	"\x0fdev.millrace.v1P\x01Z&millrace.example/clients/go/millracepbb\x06proto3"
 
 var (
@@ -614,7 +736,7 @@ func file_millrace_v1_leases_proto_rawDescGZIP() []byte {
 	return file_millrace_v1_leases_proto_rawDescData
 }
 
-var file_millrace_v1_leases_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
+var file_millrace_v1_leases_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
 var file_millrace_v1_leases_proto_goTypes = []any{
 	(*Lease)(nil),                // 0: millrace.v1.Lease
 	(*AcquireLeaseRequest)(nil),  // 1: millrace.v1.AcquireLeaseRequest
@@ -625,24 +747,28 @@ var file_millrace_v1_leases_proto_goTypes = []any{
 	(*ReleaseLeaseResponse)(nil), // 6: millrace.v1.ReleaseLeaseResponse
 	(*GetLeaseRequest)(nil),      // 7: millrace.v1.GetLeaseRequest
 	(*GetLeaseResponse)(nil),     // 8: millrace.v1.GetLeaseResponse
+	(*ClearEpochRequest)(nil),    // 9: millrace.v1.ClearEpochRequest
+	(*ClearEpochResponse)(nil),   // 10: millrace.v1.ClearEpochResponse
 }
 var file_millrace_v1_leases_proto_depIdxs = []int32{
-	0, // 0: millrace.v1.AcquireLeaseResponse.lease:type_name -> millrace.v1.Lease
-	0, // 1: millrace.v1.RenewLeaseResponse.lease:type_name -> millrace.v1.Lease
-	0, // 2: millrace.v1.GetLeaseResponse.lease:type_name -> millrace.v1.Lease
-	1, // 3: millrace.v1.LeaseService.AcquireLease:input_type -> millrace.v1.AcquireLeaseRequest
-	3, // 4: millrace.v1.LeaseService.RenewLease:input_type -> millrace.v1.RenewLeaseRequest
-	5, // 5: millrace.v1.LeaseService.ReleaseLease:input_type -> millrace.v1.ReleaseLeaseRequest
-	7, // 6: millrace.v1.LeaseService.GetLease:input_type -> millrace.v1.GetLeaseRequest
-	2, // 7: millrace.v1.LeaseService.AcquireLease:output_type -> millrace.v1.AcquireLeaseResponse
-	4, // 8: millrace.v1.LeaseService.RenewLease:output_type -> millrace.v1.RenewLeaseResponse
-	6, // 9: millrace.v1.LeaseService.ReleaseLease:output_type -> millrace.v1.ReleaseLeaseResponse
-	8, // 10: millrace.v1.LeaseService.GetLease:output_type -> millrace.v1.GetLeaseResponse
-	7, // [7:11] is the sub-list for method output_type
-	3, // [3:7] is the sub-list for method input_type
-	3, // [3:3] is the sub-list for extension type_name
-	3, // [3:3] is the sub-list for extension extendee
-	0, // [0:3] is the sub-list for field type_name
+	0,  // 0: millrace.v1.AcquireLeaseResponse.lease:type_name -> millrace.v1.Lease
+	0,  // 1: millrace.v1.RenewLeaseResponse.lease:type_name -> millrace.v1.Lease
+	0,  // 2: millrace.v1.GetLeaseResponse.lease:type_name -> millrace.v1.Lease
+	1,  // 3: millrace.v1.LeaseService.AcquireLease:input_type -> millrace.v1.AcquireLeaseRequest
+	3,  // 4: millrace.v1.LeaseService.RenewLease:input_type -> millrace.v1.RenewLeaseRequest
+	5,  // 5: millrace.v1.LeaseService.ReleaseLease:input_type -> millrace.v1.ReleaseLeaseRequest
+	7,  // 6: millrace.v1.LeaseService.GetLease:input_type -> millrace.v1.GetLeaseRequest
+	9,  // 7: millrace.v1.LeaseService.ClearEpoch:input_type -> millrace.v1.ClearEpochRequest
+	2,  // 8: millrace.v1.LeaseService.AcquireLease:output_type -> millrace.v1.AcquireLeaseResponse
+	4,  // 9: millrace.v1.LeaseService.RenewLease:output_type -> millrace.v1.RenewLeaseResponse
+	6,  // 10: millrace.v1.LeaseService.ReleaseLease:output_type -> millrace.v1.ReleaseLeaseResponse
+	8,  // 11: millrace.v1.LeaseService.GetLease:output_type -> millrace.v1.GetLeaseResponse
+	10, // 12: millrace.v1.LeaseService.ClearEpoch:output_type -> millrace.v1.ClearEpochResponse
+	8,  // [8:13] is the sub-list for method output_type
+	3,  // [3:8] is the sub-list for method input_type
+	3,  // [3:3] is the sub-list for extension type_name
+	3,  // [3:3] is the sub-list for extension extendee
+	0,  // [0:3] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_leases_proto_init() }
@@ -657,7 +783,7 @@ func file_millrace_v1_leases_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_leases_proto_rawDesc), len(file_millrace_v1_leases_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   9,
+			NumMessages:   11,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

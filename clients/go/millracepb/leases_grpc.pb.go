@@ -23,6 +23,7 @@ const (
 	LeaseService_RenewLease_FullMethodName   = "/millrace.v1.LeaseService/RenewLease"
 	LeaseService_ReleaseLease_FullMethodName = "/millrace.v1.LeaseService/ReleaseLease"
 	LeaseService_GetLease_FullMethodName     = "/millrace.v1.LeaseService/GetLease"
+	LeaseService_ClearEpoch_FullMethodName   = "/millrace.v1.LeaseService/ClearEpoch"
 )
 
 // LeaseServiceClient is the client API for LeaseService service.
@@ -33,7 +34,7 @@ const (
 // `fencing_token` in each append.
 type LeaseServiceClient interface {
 	// Acquires the lease, and appends a fence record with a new token. Fails with `lease_held` if the lease is still held
-	// after `wait_ms`. Needs the operation `fence`.
+	// after `wait_ms`. A call with an `attempt_id` is safe to repeat. Needs the operation `fence`.
 	AcquireLease(ctx context.Context, in *AcquireLeaseRequest, opts ...grpc.CallOption) (*AcquireLeaseResponse, error)
 	// Extends the lease. Fails with `lease_lost` if it has expired or has a new holder. Needs the operation `fence`.
 	RenewLease(ctx context.Context, in *RenewLeaseRequest, opts ...grpc.CallOption) (*RenewLeaseResponse, error)
@@ -42,6 +43,9 @@ type LeaseServiceClient interface {
 	ReleaseLease(ctx context.Context, in *ReleaseLeaseRequest, opts ...grpc.CallOption) (*ReleaseLeaseResponse, error)
 	// Returns the current lease. Needs the operation `check-tail` or `fence`.
 	GetLease(ctx context.Context, in *GetLeaseRequest, opts ...grpc.CallOption) (*GetLeaseResponse, error)
+	// Makes a stream forget its epoch, so that it accepts appends with any epoch or none. Fails with `epoch_mismatch` if
+	// the stream has another epoch, and does nothing if it has none. Needs the operation `fence`.
+	ClearEpoch(ctx context.Context, in *ClearEpochRequest, opts ...grpc.CallOption) (*ClearEpochResponse, error)
 }
 
 type leaseServiceClient struct {
@@ -92,6 +96,16 @@ func (c *leaseServiceClient) GetLease(ctx context.Context, in *GetLeaseRequest, 
 	return out, nil
 }
 
+func (c *leaseServiceClient) ClearEpoch(ctx context.Context, in *ClearEpochRequest, opts ...grpc.CallOption) (*ClearEpochResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ClearEpochResponse)
+	err := c.cc.Invoke(ctx, LeaseService_ClearEpoch_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // LeaseServiceServer is the server API for LeaseService service.
 // All implementations must embed UnimplementedLeaseServiceServer
 // for forward compatibility.
@@ -100,7 +114,7 @@ func (c *leaseServiceClient) GetLease(ctx context.Context, in *GetLeaseRequest, 
 // `fencing_token` in each append.
 type LeaseServiceServer interface {
 	// Acquires the lease, and appends a fence record with a new token. Fails with `lease_held` if the lease is still held
-	// after `wait_ms`. Needs the operation `fence`.
+	// after `wait_ms`. A call with an `attempt_id` is safe to repeat. Needs the operation `fence`.
 	AcquireLease(context.Context, *AcquireLeaseRequest) (*AcquireLeaseResponse, error)
 	// Extends the lease. Fails with `lease_lost` if it has expired or has a new holder. Needs the operation `fence`.
 	RenewLease(context.Context, *RenewLeaseRequest) (*RenewLeaseResponse, error)
@@ -109,6 +123,9 @@ type LeaseServiceServer interface {
 	ReleaseLease(context.Context, *ReleaseLeaseRequest) (*ReleaseLeaseResponse, error)
 	// Returns the current lease. Needs the operation `check-tail` or `fence`.
 	GetLease(context.Context, *GetLeaseRequest) (*GetLeaseResponse, error)
+	// Makes a stream forget its epoch, so that it accepts appends with any epoch or none. Fails with `epoch_mismatch` if
+	// the stream has another epoch, and does nothing if it has none. Needs the operation `fence`.
+	ClearEpoch(context.Context, *ClearEpochRequest) (*ClearEpochResponse, error)
 	mustEmbedUnimplementedLeaseServiceServer()
 }
 
@@ -130,6 +147,9 @@ func (UnimplementedLeaseServiceServer) ReleaseLease(context.Context, *ReleaseLea
 }
 func (UnimplementedLeaseServiceServer) GetLease(context.Context, *GetLeaseRequest) (*GetLeaseResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetLease not implemented")
+}
+func (UnimplementedLeaseServiceServer) ClearEpoch(context.Context, *ClearEpochRequest) (*ClearEpochResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ClearEpoch not implemented")
 }
 func (UnimplementedLeaseServiceServer) mustEmbedUnimplementedLeaseServiceServer() {}
 func (UnimplementedLeaseServiceServer) testEmbeddedByValue()                      {}
@@ -224,6 +244,24 @@ func _LeaseService_GetLease_Handler(srv interface{}, ctx context.Context, dec fu
 	return interceptor(ctx, in, info, handler)
 }
 
+func _LeaseService_ClearEpoch_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ClearEpochRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(LeaseServiceServer).ClearEpoch(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: LeaseService_ClearEpoch_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(LeaseServiceServer).ClearEpoch(ctx, req.(*ClearEpochRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // LeaseService_ServiceDesc is the grpc.ServiceDesc for LeaseService service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -246,6 +284,10 @@ var LeaseService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "GetLease",
 			Handler:    _LeaseService_GetLease_Handler,
+		},
+		{
+			MethodName: "ClearEpoch",
+			Handler:    _LeaseService_ClearEpoch_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

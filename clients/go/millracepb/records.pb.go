@@ -211,7 +211,20 @@ type AppendRequest struct {
 	// even if another has its name now. A request with a `writer` needs it. In a session, only the first request does.
 	StreamId uint64 `protobuf:"varint,18,opt,name=stream_id,json=streamId,proto3" json:"stream_id,omitempty"`
 	// If present, the append is idempotent: a retry is stored once, and returns the original positions.
-	Writer        *Writer `protobuf:"bytes,19,opt,name=writer,proto3" json:"writer,omitempty"`
+	Writer *Writer `protobuf:"bytes,19,opt,name=writer,proto3" json:"writer,omitempty"`
+	// A name for this batch of at most 128 bytes, or empty for none. Within the server's idempotency window, a stream
+	// stores one batch for each key. A repeat from any process returns the original positions with `is_repeat`, before
+	// any condition is checked. The same key with other records fails with `idempotency_key_conflict`. A rejected append
+	// does not use up its key.
+	//
+	// It needs feature level 5. Version 0.8.0 ignores it, so use AppendOnce or check `PingResponse.feature_level` first.
+	IdempotencyKey string `protobuf:"bytes,20,opt,name=idempotency_key,json=idempotencyKey,proto3" json:"idempotency_key,omitempty"`
+	// The writer's epoch, such as the `generation` of a lease, or 0 for none. It is less than 2^53. A stream remembers the
+	// highest epoch of its stored appends. Records other than commands then fail with `epoch_mismatch` if their epoch is
+	// lower or absent. Raising the epoch needs the operation `fence`.
+	//
+	// It needs feature level 5. Version 0.8.0 ignores it, so use AppendOnce or check `PingResponse.feature_level` first.
+	Epoch         uint64 `protobuf:"varint,21,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -293,6 +306,20 @@ func (x *AppendRequest) GetWriter() *Writer {
 		return x.Writer
 	}
 	return nil
+}
+
+func (x *AppendRequest) GetIdempotencyKey() string {
+	if x != nil {
+		return x.IdempotencyKey
+	}
+	return ""
+}
+
+func (x *AppendRequest) GetEpoch() uint64 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
 }
 
 // Identifies a batch of an idempotent writer.
@@ -395,7 +422,9 @@ type AppendResponse struct {
 	// Set if a small append would have been faster on a connection to another worker of this node.
 	WorkerHint *WorkerHint `protobuf:"bytes,17,opt,name=worker_hint,json=workerHint,proto3" json:"worker_hint,omitempty"`
 	// Set if the call has the metadata `millrace-timing: 1`.
-	Timing        *AppendTiming `protobuf:"bytes,18,opt,name=timing,proto3" json:"timing,omitempty"`
+	Timing *AppendTiming `protobuf:"bytes,18,opt,name=timing,proto3" json:"timing,omitempty"`
+	// True if an earlier append with the same `idempotency_key` has stored the batch, and this one has stored nothing.
+	IsRepeat      bool `protobuf:"varint,19,opt,name=is_repeat,json=isRepeat,proto3" json:"is_repeat,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -470,6 +499,13 @@ func (x *AppendResponse) GetTiming() *AppendTiming {
 		return x.Timing
 	}
 	return nil
+}
+
+func (x *AppendResponse) GetIsRepeat() bool {
+	if x != nil {
+		return x.IsRepeat
+	}
+	return false
 }
 
 // The time that an append has spent in each stage. All times are in microseconds, and the stages add up to `total_us`.
@@ -1668,7 +1704,10 @@ type PingResponse struct {
 	ClusterId string `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
 	// The advertised addresses of up to 16 nodes that are neither down nor leaving. A client that remembers them can
 	// continue after all nodes that it has used are removed.
-	Nodes         []string `protobuf:"bytes,2,rep,name=nodes,proto3" json:"nodes,omitempty"`
+	Nodes []string `protobuf:"bytes,2,rep,name=nodes,proto3" json:"nodes,omitempty"`
+	// The cluster's feature level. Version 0.8.0 sends 0. Once a node has reported a level, every node of the cluster
+	// knows the fields of that level.
+	FeatureLevel  uint32 `protobuf:"varint,3,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1717,6 +1756,13 @@ func (x *PingResponse) GetNodes() []string {
 	return nil
 }
 
+func (x *PingResponse) GetFeatureLevel() uint32 {
+	if x != nil {
+		return x.FeatureLevel
+	}
+	return 0
+}
+
 var File_millrace_v1_records_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_records_proto_rawDesc = "" +
@@ -1730,7 +1776,7 @@ const file_millrace_v1_records_proto_rawDesc = "" +
 	"\aheaders\x18\x02 \x03(\v2\x13.millrace.v1.HeaderR\aheaders\x12\x12\n" +
 	"\x04body\x18\x03 \x01(\fR\x04bodyB\f\n" +
 	"\n" +
-	"_timestamp\"\xb3\x02\n" +
+	"_timestamp\"\xf2\x02\n" +
 	"\rAppendRequest\x123\n" +
 	"\arecords\x18\x01 \x03(\v2\x19.millrace.v1.AppendRecordR\arecords\x12'\n" +
 	"\rmatch_seq_num\x18\x02 \x01(\x04H\x00R\vmatchSeqNum\x88\x01\x01\x12(\n" +
@@ -1738,7 +1784,9 @@ const file_millrace_v1_records_proto_rawDesc = "" +
 	"\x05basin\x18\x10 \x01(\tR\x05basin\x12\x16\n" +
 	"\x06stream\x18\x11 \x01(\tR\x06stream\x12\x1b\n" +
 	"\tstream_id\x18\x12 \x01(\x04R\bstreamId\x12+\n" +
-	"\x06writer\x18\x13 \x01(\v2\x13.millrace.v1.WriterR\x06writerB\x10\n" +
+	"\x06writer\x18\x13 \x01(\v2\x13.millrace.v1.WriterR\x06writer\x12'\n" +
+	"\x0fidempotency_key\x18\x14 \x01(\tR\x0eidempotencyKey\x12\x14\n" +
+	"\x05epoch\x18\x15 \x01(\x04R\x05epochB\x10\n" +
 	"\x0e_match_seq_numB\x10\n" +
 	"\x0e_fencing_token\"|\n" +
 	"\x06Writer\x12\x0e\n" +
@@ -1746,7 +1794,7 @@ const file_millrace_v1_records_proto_rawDesc = "" +
 	"\tbatch_num\x18\x02 \x01(\rR\bbatchNum\x12&\n" +
 	"\x0eunacknowledged\x18\x03 \x01(\rR\x0eunacknowledged\x12\x1d\n" +
 	"\n" +
-	"known_tail\x18\x04 \x01(\x04R\tknownTail\"\x96\x02\n" +
+	"known_tail\x18\x04 \x01(\x04R\tknownTail\"\xb3\x02\n" +
 	"\x0eAppendResponse\x12+\n" +
 	"\x05start\x18\x01 \x01(\v2\x15.millrace.v1.PositionR\x05start\x12'\n" +
 	"\x03end\x18\x02 \x01(\v2\x15.millrace.v1.PositionR\x03end\x12)\n" +
@@ -1754,7 +1802,8 @@ const file_millrace_v1_records_proto_rawDesc = "" +
 	"\x06leader\x18\x10 \x01(\tR\x06leader\x128\n" +
 	"\vworker_hint\x18\x11 \x01(\v2\x17.millrace.v1.WorkerHintR\n" +
 	"workerHint\x121\n" +
-	"\x06timing\x18\x12 \x01(\v2\x19.millrace.v1.AppendTimingR\x06timing\"\xf2\x01\n" +
+	"\x06timing\x18\x12 \x01(\v2\x19.millrace.v1.AppendTimingR\x06timing\x12\x1b\n" +
+	"\tis_repeat\x18\x13 \x01(\bR\bisRepeat\"\xf2\x01\n" +
 	"\fAppendTiming\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x19\n" +
 	"\bqueue_us\x18\x02 \x01(\x04R\aqueueUs\x12$\n" +
@@ -1842,17 +1891,20 @@ const file_millrace_v1_records_proto_rawDesc = "" +
 	"cluster_id\x18\x05 \x01(\tR\tclusterId\",\n" +
 	"\vPingRequest\x12\x1d\n" +
 	"\n" +
-	"list_nodes\x18\x01 \x01(\bR\tlistNodes\"C\n" +
+	"list_nodes\x18\x01 \x01(\bR\tlistNodes\"h\n" +
 	"\fPingResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x14\n" +
-	"\x05nodes\x18\x02 \x03(\tR\x05nodes*D\n" +
+	"\x05nodes\x18\x02 \x03(\tR\x05nodes\x12#\n" +
+	"\rfeature_level\x18\x03 \x01(\rR\ffeatureLevel*D\n" +
 	"\x06Intent\x12\x16\n" +
 	"\x12INTENT_UNSPECIFIED\x10\x00\x12\x11\n" +
 	"\rINTENT_APPEND\x10\x01\x12\x0f\n" +
-	"\vINTENT_READ\x10\x022\xdb\x04\n" +
+	"\vINTENT_READ\x10\x022\xa7\x05\n" +
 	"\rRecordService\x12A\n" +
-	"\x06Append\x12\x1a.millrace.v1.AppendRequest\x1a\x1b.millrace.v1.AppendResponse\x12L\n" +
+	"\x06Append\x12\x1a.millrace.v1.AppendRequest\x1a\x1b.millrace.v1.AppendResponse\x12J\n" +
+	"\n" +
+	"AppendOnce\x12\x1a.millrace.v1.AppendRequest\x1a\x1b.millrace.v1.AppendResponse\"\x03\x90\x02\x02\x12L\n" +
 	"\rAppendSession\x12\x1a.millrace.v1.AppendRequest\x1a\x1b.millrace.v1.AppendResponse(\x010\x01\x12Q\n" +
 	"\n" +
 	"AppendMany\x12\x1e.millrace.v1.AppendManyRequest\x1a\x1f.millrace.v1.AppendManyResponse(\x010\x01\x12@\n" +
@@ -1927,23 +1979,25 @@ var file_millrace_v1_records_proto_depIdxs = []int32{
 	0,  // 20: millrace.v1.LocateRequest.intent:type_name -> millrace.v1.Intent
 	22, // 21: millrace.v1.LocateResponse.tail:type_name -> millrace.v1.Position
 	3,  // 22: millrace.v1.RecordService.Append:input_type -> millrace.v1.AppendRequest
-	3,  // 23: millrace.v1.RecordService.AppendSession:input_type -> millrace.v1.AppendRequest
-	8,  // 24: millrace.v1.RecordService.AppendMany:input_type -> millrace.v1.AppendManyRequest
-	14, // 25: millrace.v1.RecordService.Read:input_type -> millrace.v1.ReadRequest
-	14, // 26: millrace.v1.RecordService.ReadSession:input_type -> millrace.v1.ReadRequest
-	16, // 27: millrace.v1.RecordService.CheckTail:input_type -> millrace.v1.CheckTailRequest
-	18, // 28: millrace.v1.RecordService.Locate:input_type -> millrace.v1.LocateRequest
-	20, // 29: millrace.v1.RecordService.Ping:input_type -> millrace.v1.PingRequest
-	5,  // 30: millrace.v1.RecordService.Append:output_type -> millrace.v1.AppendResponse
-	5,  // 31: millrace.v1.RecordService.AppendSession:output_type -> millrace.v1.AppendResponse
-	10, // 32: millrace.v1.RecordService.AppendMany:output_type -> millrace.v1.AppendManyResponse
-	15, // 33: millrace.v1.RecordService.Read:output_type -> millrace.v1.ReadResponse
-	15, // 34: millrace.v1.RecordService.ReadSession:output_type -> millrace.v1.ReadResponse
-	17, // 35: millrace.v1.RecordService.CheckTail:output_type -> millrace.v1.CheckTailResponse
-	19, // 36: millrace.v1.RecordService.Locate:output_type -> millrace.v1.LocateResponse
-	21, // 37: millrace.v1.RecordService.Ping:output_type -> millrace.v1.PingResponse
-	30, // [30:38] is the sub-list for method output_type
-	22, // [22:30] is the sub-list for method input_type
+	3,  // 23: millrace.v1.RecordService.AppendOnce:input_type -> millrace.v1.AppendRequest
+	3,  // 24: millrace.v1.RecordService.AppendSession:input_type -> millrace.v1.AppendRequest
+	8,  // 25: millrace.v1.RecordService.AppendMany:input_type -> millrace.v1.AppendManyRequest
+	14, // 26: millrace.v1.RecordService.Read:input_type -> millrace.v1.ReadRequest
+	14, // 27: millrace.v1.RecordService.ReadSession:input_type -> millrace.v1.ReadRequest
+	16, // 28: millrace.v1.RecordService.CheckTail:input_type -> millrace.v1.CheckTailRequest
+	18, // 29: millrace.v1.RecordService.Locate:input_type -> millrace.v1.LocateRequest
+	20, // 30: millrace.v1.RecordService.Ping:input_type -> millrace.v1.PingRequest
+	5,  // 31: millrace.v1.RecordService.Append:output_type -> millrace.v1.AppendResponse
+	5,  // 32: millrace.v1.RecordService.AppendOnce:output_type -> millrace.v1.AppendResponse
+	5,  // 33: millrace.v1.RecordService.AppendSession:output_type -> millrace.v1.AppendResponse
+	10, // 34: millrace.v1.RecordService.AppendMany:output_type -> millrace.v1.AppendManyResponse
+	15, // 35: millrace.v1.RecordService.Read:output_type -> millrace.v1.ReadResponse
+	15, // 36: millrace.v1.RecordService.ReadSession:output_type -> millrace.v1.ReadResponse
+	17, // 37: millrace.v1.RecordService.CheckTail:output_type -> millrace.v1.CheckTailResponse
+	19, // 38: millrace.v1.RecordService.Locate:output_type -> millrace.v1.LocateResponse
+	21, // 39: millrace.v1.RecordService.Ping:output_type -> millrace.v1.PingResponse
+	31, // [31:40] is the sub-list for method output_type
+	22, // [22:31] is the sub-list for method input_type
 	22, // [22:22] is the sub-list for extension type_name
 	22, // [22:22] is the sub-list for extension extendee
 	0,  // [0:22] is the sub-list for field type_name

@@ -20,6 +20,7 @@ const _ = grpc.SupportPackageIsVersion9
 
 const (
 	RecordService_Append_FullMethodName        = "/millrace.v1.RecordService/Append"
+	RecordService_AppendOnce_FullMethodName    = "/millrace.v1.RecordService/AppendOnce"
 	RecordService_AppendSession_FullMethodName = "/millrace.v1.RecordService/AppendSession"
 	RecordService_AppendMany_FullMethodName    = "/millrace.v1.RecordService/AppendMany"
 	RecordService_Read_FullMethodName          = "/millrace.v1.RecordService/Read"
@@ -51,6 +52,9 @@ type RecordServiceClient interface {
 	// Appends one batch atomically, and responds once a quorum has synced it. Needs the operation `append`, or `trim` or
 	// `fence` for a command record.
 	Append(ctx context.Context, in *AppendRequest, opts ...grpc.CallOption) (*AppendResponse, error)
+	// Like Append, but fails with `invalid` unless the request has an `idempotency_key`. It is therefore safe to repeat,
+	// and a gRPC retry policy may name it.
+	AppendOnce(ctx context.Context, in *AppendRequest, opts ...grpc.CallOption) (*AppendResponse, error)
 	// Appends batches to one stream in order, and acknowledges each. The client need not wait for an acknowledgement
 	// before it sends the next batch. A failure ends the session, and no batch is stored after one that was not.
 	AppendSession(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[AppendRequest, AppendResponse], error)
@@ -89,6 +93,16 @@ func (c *recordServiceClient) Append(ctx context.Context, in *AppendRequest, opt
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(AppendResponse)
 	err := c.cc.Invoke(ctx, RecordService_Append_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *recordServiceClient) AppendOnce(ctx context.Context, in *AppendRequest, opts ...grpc.CallOption) (*AppendResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(AppendResponse)
+	err := c.cc.Invoke(ctx, RecordService_AppendOnce_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -202,6 +216,9 @@ type RecordServiceServer interface {
 	// Appends one batch atomically, and responds once a quorum has synced it. Needs the operation `append`, or `trim` or
 	// `fence` for a command record.
 	Append(context.Context, *AppendRequest) (*AppendResponse, error)
+	// Like Append, but fails with `invalid` unless the request has an `idempotency_key`. It is therefore safe to repeat,
+	// and a gRPC retry policy may name it.
+	AppendOnce(context.Context, *AppendRequest) (*AppendResponse, error)
 	// Appends batches to one stream in order, and acknowledges each. The client need not wait for an acknowledgement
 	// before it sends the next batch. A failure ends the session, and no batch is stored after one that was not.
 	AppendSession(grpc.BidiStreamingServer[AppendRequest, AppendResponse]) error
@@ -238,6 +255,9 @@ type UnimplementedRecordServiceServer struct{}
 
 func (UnimplementedRecordServiceServer) Append(context.Context, *AppendRequest) (*AppendResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Append not implemented")
+}
+func (UnimplementedRecordServiceServer) AppendOnce(context.Context, *AppendRequest) (*AppendResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method AppendOnce not implemented")
 }
 func (UnimplementedRecordServiceServer) AppendSession(grpc.BidiStreamingServer[AppendRequest, AppendResponse]) error {
 	return status.Error(codes.Unimplemented, "method AppendSession not implemented")
@@ -295,6 +315,24 @@ func _RecordService_Append_Handler(srv interface{}, ctx context.Context, dec fun
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(RecordServiceServer).Append(ctx, req.(*AppendRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _RecordService_AppendOnce_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(AppendRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(RecordServiceServer).AppendOnce(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: RecordService_AppendOnce_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(RecordServiceServer).AppendOnce(ctx, req.(*AppendRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -406,6 +444,10 @@ var RecordService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Append",
 			Handler:    _RecordService_Append_Handler,
+		},
+		{
+			MethodName: "AppendOnce",
+			Handler:    _RecordService_AppendOnce_Handler,
 		},
 		{
 			MethodName: "Read",

@@ -2414,7 +2414,7 @@ pub struct HistoryPoint {
     /// The stages of appends on each node that had any, for at most the eight nodes on which they took longest.
     #[prost(message, repeated, tag = "10")]
     pub stages: ::prost::alloc::vec::Vec<NodeStages>,
-    /// True if the figures of a node are missing, because it is unreachable or has restarted. The rates are then only
+    /// True if the samples of a node are missing, because it is unreachable or has restarted. The rates are then only
     /// lower bounds.
     #[prost(bool, tag = "11")]
     pub is_partial: bool,
@@ -3453,7 +3453,8 @@ pub struct Lease {
     /// The name that the holder gave itself.
     #[prost(string, tag = "1")]
     pub holder: ::prost::alloc::string::String,
-    /// A number that grows with each grant of this stream's lease, also across a restore. It is not consecutive.
+    /// A number that grows with each grant of this stream's lease, also across a restore and when the stream is deleted
+    /// and created again. It is not consecutive, and less than 2^53. Use it as the `epoch` of appends to other streams.
     #[prost(uint64, tag = "2")]
     pub generation: u64,
     /// The time for which the lease lasts without renewal, in milliseconds.
@@ -3481,6 +3482,11 @@ pub struct AcquireLeaseRequest {
     /// The time to wait if the lease is held, at most 60,000 milliseconds.
     #[prost(uint64, tag = "5")]
     pub wait_ms: u64,
+    /// A random string of at most 128 bytes that identifies this acquisition, or empty for none. If the lease is held
+    /// because of an earlier call with the same ID and holder, this call renews and returns that lease. Choose a new ID
+    /// for each acquisition, and keep it for the retries. It needs feature level 5 (see `PingResponse.feature_level`).
+    #[prost(string, tag = "6")]
+    pub attempt_id: ::prost::alloc::string::String,
 }
 /// The response of AcquireLease.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3548,6 +3554,22 @@ pub struct GetLeaseResponse {
     #[prost(message, optional, tag = "1")]
     pub lease: ::core::option::Option<Lease>,
 }
+/// The request of ClearEpoch.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClearEpochRequest {
+    /// The name of the basin.
+    #[prost(string, tag = "1")]
+    pub basin: ::prost::alloc::string::String,
+    /// The name of the stream.
+    #[prost(string, tag = "2")]
+    pub stream: ::prost::alloc::string::String,
+    /// The stream's current epoch. The error `epoch_mismatch` reports it.
+    #[prost(uint64, tag = "3")]
+    pub epoch: u64,
+}
+/// The response of ClearEpoch.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClearEpochResponse {}
 /// Generated client implementations.
 pub mod lease_service_client {
     #![allow(
@@ -3632,7 +3654,7 @@ pub mod lease_service_client {
             self
         }
         /// Acquires the lease, and appends a fence record with a new token. Fails with `lease_held` if the lease is still held
-        /// after `wait_ms`. Needs the operation `fence`.
+        /// after `wait_ms`. A call with an `attempt_id` is safe to repeat. Needs the operation `fence`.
         pub async fn acquire_lease(
             &mut self,
             request: impl tonic::IntoRequest<super::AcquireLeaseRequest>,
@@ -3733,6 +3755,32 @@ pub mod lease_service_client {
                 .insert(GrpcMethod::new("millrace.v1.LeaseService", "GetLease"));
             self.inner.unary(req, path, codec).await
         }
+        /// Makes a stream forget its epoch, so that it accepts appends with any epoch or none. Fails with `epoch_mismatch` if
+        /// the stream has another epoch, and does nothing if it has none. Needs the operation `fence`.
+        pub async fn clear_epoch(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ClearEpochRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ClearEpochResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::response_codec::ResponseCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.LeaseService/ClearEpoch",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.LeaseService", "ClearEpoch"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// A position in a stream.
@@ -3752,7 +3800,7 @@ pub struct Position {
 ///
 /// - `no_effect` is true.
 /// - The method has the idempotency level NO_SIDE_EFFECTS or IDEMPOTENT.
-/// - The request is an append with a `writer`.
+/// - The request is an append with a `writer` or an `idempotency_key`, or an acquisition with an `attempt_id`.
 ///
 /// A status without an ErrorDetail comes from the client's gRPC library or from a proxy. Its outcome is unknown.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3771,7 +3819,7 @@ pub struct ErrorDetail {
     #[prost(uint32, tag = "4")]
     pub retry_after_ms: u32,
     /// The state that caused the error, for the codes that report one.
-    #[prost(oneof = "error_detail::Cause", tags = "5, 6, 7, 8")]
+    #[prost(oneof = "error_detail::Cause", tags = "5, 6, 7, 8, 9")]
     pub cause: ::core::option::Option<error_detail::Cause>,
 }
 /// Nested message and enum types in `ErrorDetail`.
@@ -3791,6 +3839,9 @@ pub mod error_detail {
         /// For an acquisition that fails with `lease_held`: the lease of the current holder.
         #[prost(message, tag = "8")]
         Lease(super::Lease),
+        /// For `epoch_mismatch`: the stream's current epoch.
+        #[prost(uint64, tag = "9")]
+        Epoch(u64),
     }
 }
 /// A Kafka topic.
@@ -4938,6 +4989,21 @@ pub struct AppendRequest {
     /// If present, the append is idempotent: a retry is stored once, and returns the original positions.
     #[prost(message, optional, tag = "19")]
     pub writer: ::core::option::Option<Writer>,
+    /// A name for this batch of at most 128 bytes, or empty for none. Within the server's idempotency window, a stream
+    /// stores one batch for each key. A repeat from any process returns the original positions with `is_repeat`, before
+    /// any condition is checked. The same key with other records fails with `idempotency_key_conflict`. A rejected append
+    /// does not use up its key.
+    ///
+    /// It needs feature level 5. Version 0.8.0 ignores it, so use AppendOnce or check `PingResponse.feature_level` first.
+    #[prost(string, tag = "20")]
+    pub idempotency_key: ::prost::alloc::string::String,
+    /// The writer's epoch, such as the `generation` of a lease, or 0 for none. It is less than 2^53. A stream remembers the
+    /// highest epoch of its stored appends. Records other than commands then fail with `epoch_mismatch` if their epoch is
+    /// lower or absent. Raising the epoch needs the operation `fence`.
+    ///
+    /// It needs feature level 5. Version 0.8.0 ignores it, so use AppendOnce or check `PingResponse.feature_level` first.
+    #[prost(uint64, tag = "21")]
+    pub epoch: u64,
 }
 /// Identifies a batch of an idempotent writer.
 ///
@@ -4989,6 +5055,9 @@ pub struct AppendResponse {
     /// Set if the call has the metadata `millrace-timing: 1`.
     #[prost(message, optional, tag = "18")]
     pub timing: ::core::option::Option<AppendTiming>,
+    /// True if an earlier append with the same `idempotency_key` has stored the batch, and this one has stored nothing.
+    #[prost(bool, tag = "19")]
+    pub is_repeat: bool,
 }
 /// The time that an append has spent in each stage. All times are in microseconds, and the stages add up to `total_us`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5271,6 +5340,10 @@ pub struct PingResponse {
     /// continue after all nodes that it has used are removed.
     #[prost(string, repeated, tag = "2")]
     pub nodes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The cluster's feature level. Version 0.8.0 sends 0. Once a node has reported a level, every node of the cluster
+    /// knows the fields of that level.
+    #[prost(uint32, tag = "3")]
+    pub feature_level: u32,
 }
 /// The reason for which a client locates a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -5421,6 +5494,29 @@ pub mod record_service_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("millrace.v1.RecordService", "Append"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Like Append, but fails with `invalid` unless the request has an `idempotency_key`. It is therefore safe to repeat,
+        /// and a gRPC retry policy may name it.
+        pub async fn append_once(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AppendRequest>,
+        ) -> std::result::Result<tonic::Response<super::AppendResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::response_codec::ResponseCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.RecordService/AppendOnce",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.RecordService", "AppendOnce"));
             self.inner.unary(req, path, codec).await
         }
         /// Appends batches to one stream in order, and acknowledges each. The client need not wait for an acknowledgement

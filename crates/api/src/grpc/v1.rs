@@ -34,6 +34,8 @@ pub struct AcquireLeaseRequest {
     pub duration_ms: u64,
     #[prost(uint64, tag = "5")]
     pub wait_ms: u64,
+    #[prost(string, tag = "6")]
+    pub attempt_id: ::prost::alloc::string::String,
 }
 impl ::prost::Name for AcquireLeaseRequest {
     const NAME: &'static str = "AcquireLeaseRequest";
@@ -161,6 +163,37 @@ impl ::prost::Name for GetLeaseResponse {
         "/millrace.v1.GetLeaseResponse".into()
     }
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClearEpochRequest {
+    #[prost(string, tag = "1")]
+    pub basin: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub stream: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "3")]
+    pub epoch: u64,
+}
+impl ::prost::Name for ClearEpochRequest {
+    const NAME: &'static str = "ClearEpochRequest";
+    const PACKAGE: &'static str = "millrace.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "millrace.v1.ClearEpochRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/millrace.v1.ClearEpochRequest".into()
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClearEpochResponse {}
+impl ::prost::Name for ClearEpochResponse {
+    const NAME: &'static str = "ClearEpochResponse";
+    const PACKAGE: &'static str = "millrace.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "millrace.v1.ClearEpochResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/millrace.v1.ClearEpochResponse".into()
+    }
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Position {
     #[prost(uint64, tag = "1")]
@@ -188,7 +221,7 @@ pub struct ErrorDetail {
     pub retryable: bool,
     #[prost(uint32, tag = "4")]
     pub retry_after_ms: u32,
-    #[prost(oneof = "error_detail::Cause", tags = "5, 6, 7, 8")]
+    #[prost(oneof = "error_detail::Cause", tags = "5, 6, 7, 8, 9")]
     pub cause: ::core::option::Option<error_detail::Cause>,
 }
 /// Nested message and enum types in `ErrorDetail`.
@@ -203,6 +236,8 @@ pub mod error_detail {
         Tail(super::Position),
         #[prost(message, tag = "8")]
         Lease(super::Lease),
+        #[prost(uint64, tag = "9")]
+        Epoch(u64),
     }
 }
 impl ::prost::Name for ErrorDetail {
@@ -267,6 +302,10 @@ pub struct AppendRequest {
     pub stream_id: u64,
     #[prost(message, optional, tag = "19")]
     pub writer: ::core::option::Option<Writer>,
+    #[prost(string, tag = "20")]
+    pub idempotency_key: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "21")]
+    pub epoch: u64,
 }
 impl ::prost::Name for AppendRequest {
     const NAME: &'static str = "AppendRequest";
@@ -313,6 +352,8 @@ pub struct AppendResponse {
     pub worker_hint: ::core::option::Option<WorkerHint>,
     #[prost(message, optional, tag = "18")]
     pub timing: ::core::option::Option<AppendTiming>,
+    #[prost(bool, tag = "19")]
+    pub is_repeat: bool,
 }
 impl ::prost::Name for AppendResponse {
     const NAME: &'static str = "AppendResponse";
@@ -663,6 +704,8 @@ pub struct PingResponse {
     pub cluster_id: ::prost::alloc::string::String,
     #[prost(string, repeated, tag = "2")]
     pub nodes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(uint32, tag = "3")]
+    pub feature_level: u32,
 }
 impl ::prost::Name for PingResponse {
     const NAME: &'static str = "PingResponse";
