@@ -53,7 +53,7 @@ browserTest("the health is unknown while only its own request fails", async (pag
   assert.equal(await page.getByText("latency goal").count(), 0);
 });
 
-browserTest("the charts have a gap where the figures of a node are missing", async (page) => {
+browserTest("the charts have a gap where the values of a node are missing", async (page) => {
   const point = (rate, index) => ({
     time_ms: 1.8e12 + index * 10_000,
     append_records_per_sec: rate,
@@ -65,7 +65,7 @@ browserTest("the charts have a gap where the figures of a node are missing", asy
   const json = { interval_ms: 10_000, missing_nodes: [], points: [300, 200].map(point) };
   await page.route("**/admin/history", (route) => route.fulfill({ json }));
   await page.open("");
-  await page.sees("The charts have a gap where the figures of a node are missing");
+  await page.sees("The charts have a gap where the values of a node are missing");
   await page.sees("≥ 200 B/s");
   assert.equal(await page.locator(".series").first().textContent(), "Appends –");
 

@@ -26,7 +26,7 @@ export interface Point {
   read_latency: Latency;
   /** Version 0.8.0 lacks this field. */
   stages?: NodeStages[] | null;
-  /** True if the figures of a node are missing. Version 0.8.0 lacks this field. */
+  /** True if the values of a node are missing. Version 0.8.0 lacks this field. */
   is_partial?: boolean;
 }
 

@@ -92,7 +92,7 @@ function Charts({ history }: { history: History }) {
   const latencies = (field: "append_latency" | "read_latency") =>
     Object.entries(PERCENTILES).map(([label, name]) => series(label, (point) => point[field]?.[name]));
   const hasGaps = history.points.some((point) => point.is_partial);
-  const placeholder = (text: string) => (hasGaps ? "No complete figures." : text);
+  const placeholder = (text: string) => (hasGaps ? "No complete data." : text);
   const rates = { times, format: formatRate, placeholder: placeholder("The first values appear within 20 seconds.") };
   const durations = { times, format: formatMicroseconds };
   const bytes = [series("Appends", (p) => p.append_bytes_per_sec), series("Reads", (p) => p.read_bytes_per_sec)];
@@ -107,7 +107,7 @@ function Charts({ history }: { history: History }) {
       {(hasGaps || missingCount > 0) && (
         <Notice tone="info">
           {missingCount > 0 && `${formatCount(missingCount, "node")} did not report. `}
-          The charts have a gap where the figures of a node are missing, because it is unreachable or has restarted.
+          The charts have a gap where the values of a node are missing, because it is unreachable or has restarted.
         </Notice>
       )}
       <div class="charts">
