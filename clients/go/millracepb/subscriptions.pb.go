@@ -152,13 +152,15 @@ type SubscribeRequest struct {
 	MemberId string `protobuf:"bytes,6,opt,name=member_id,json=memberId,proto3" json:"member_id,omitempty"`
 	// For a consumer: a name of at most 128 bytes by which operators recognize the member, such as its host name.
 	MemberName string `protobuf:"bytes,7,opt,name=member_name,json=memberName,proto3" json:"member_name,omitempty"`
-	// For a consumer: the time in seconds after which an event fails, unless it is committed or reported as a long job. At
-	// most 86,400; 0 means 300.
+	// For a consumer: the time in seconds after which an event fails, unless it is committed or reported as a long job.
+	// At most 86,400; 0 means 300.
 	CommitTimeoutSecs uint32 `protobuf:"varint,8,opt,name=commit_timeout_secs,json=commitTimeoutSecs,proto3" json:"commit_timeout_secs,omitempty"`
 	// If true, batches include command records, such as fences and trims.
 	IncludeCommands bool `protobuf:"varint,9,opt,name=include_commands,json=includeCommands,proto3" json:"include_commands,omitempty"`
 	// For a consumer: the number of events that the member handles at the same time. The window always has room for that
 	// many. At most 1,000; 0 means 1.
+	//
+	// Preview: a minor version may change this field.
 	Concurrency uint32 `protobuf:"varint,10,opt,name=concurrency,proto3" json:"concurrency,omitempty"`
 	// For a consumer: the maximum number of records in one event. 0 means that only the window limits an event.
 	BatchRecordsMax uint32 `protobuf:"varint,11,opt,name=batch_records_max,json=batchRecordsMax,proto3" json:"batch_records_max,omitempty"`
@@ -310,7 +312,9 @@ type SubscribeResponse struct {
 	EndSeqNum uint64 `protobuf:"varint,8,opt,name=end_seq_num,json=endSeqNum,proto3" json:"end_seq_num,omitempty"`
 	// For a batch: the number of command records that were left out.
 	OmittedCommands uint32 `protobuf:"varint,9,opt,name=omitted_commands,json=omittedCommands,proto3" json:"omitted_commands,omitempty"`
-	// For an event with a cursor: how the member must treat it.
+	// For an event with a cursor: the details for a member that sends reports or failures.
+	//
+	// Preview: a minor version may change this field.
 	Delivery      *Delivery `protobuf:"bytes,10,opt,name=delivery,proto3" json:"delivery,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -464,6 +468,8 @@ func (*SubscribeResponse_Error) isSubscribeResponse_Event() {}
 func (*SubscribeResponse_Heartbeat) isSubscribeResponse_Event() {}
 
 // The delivery of one event to a member.
+//
+// Preview: a minor version may change this message.
 type Delivery struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// 1, plus the number of earlier deliveries of the event's first record that have not succeeded, for any reason. It
@@ -704,6 +710,8 @@ type Heartbeat struct {
 	// In the first heartbeat of a consumer's session: the member's ID, for its commits and its next session.
 	MemberId string `protobuf:"bytes,1,opt,name=member_id,json=memberId,proto3" json:"member_id,omitempty"`
 	// In the same heartbeat: the session's ID, for the member's reports.
+	//
+	// Preview: a minor version may change this field.
 	SessionId     uint64 `protobuf:"varint,2,opt,name=session_id,json=sessionId,proto3" json:"session_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -766,9 +774,13 @@ type CommitRequest struct {
 	MemberId string `protobuf:"bytes,4,opt,name=member_id,json=memberId,proto3" json:"member_id,omitempty"`
 	// The member's progress. It needs `member_id`. Without it, the cursors and failures show the progress, which is only
 	// sufficient for a member that handles and commits all events in the order of their arrival.
+	//
+	// Preview: a minor version may change this field.
 	Report *MemberReport `protobuf:"bytes,5,opt,name=report,proto3" json:"report,omitempty"`
 	// At most 1,000 events that the member has failed to handle. Their streams are delivered again from their positions,
 	// after a delay. It needs `member_id`, and the events must have been delivered to that member.
+	//
+	// Preview: a minor version may change this field.
 	Failures []*EventFailure `protobuf:"bytes,6,rep,name=failures,proto3" json:"failures,omitempty"`
 	// True in a member's last commit. Its streams go to the others at once, and the events that it has not committed do
 	// not count as failed. It needs `member_id`.
@@ -857,6 +869,8 @@ func (x *CommitRequest) GetLeave() bool {
 }
 
 // The progress of one session. A later report replaces it.
+//
+// Preview: a minor version may change this message.
 type MemberReport struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The `session_id` from the session's first heartbeat.
@@ -942,6 +956,8 @@ func (x *MemberReport) GetBusy() bool {
 }
 
 // An event whose handler is still running.
+//
+// Preview: a minor version may change this message.
 type LongJob struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The event's cursor. It may be from an earlier session.
@@ -997,12 +1013,14 @@ func (x *LongJob) GetWeight() uint64 {
 }
 
 // An event that a member has failed to handle.
+//
+// Preview: a minor version may change this message.
 type EventFailure struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The event's cursor.
 	Cursor []byte `protobuf:"bytes,1,opt,name=cursor,proto3" json:"cursor,omitempty"`
-	// The delay before the next attempt in milliseconds, at most 3,600,000. If it is absent, the delay starts at 1 second,
-	// and doubles with each attempt up to 5 minutes. With a delay, the event is postponed, which does not raise
+	// The delay before the next attempt in milliseconds, at most 3,600,000. If it is absent, the delay starts at 1
+	// second, and doubles with each attempt up to 5 minutes. With a delay, the event is postponed, which does not raise
 	// `Delivery.failures`.
 	DelayMs *uint32 `protobuf:"varint,2,opt,name=delay_ms,json=delayMs,proto3,oneof" json:"delay_ms,omitempty"`
 	// A description for operators. The server keeps its first 256 bytes, and replaces control characters.
@@ -1073,15 +1091,21 @@ func (x *EventFailure) GetUnstarted() bool {
 	return false
 }
 
-// The response of Commit.
+// The response of Commit. A member does not have to act on it.
 type CommitResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The indexes in `cursors` of those whose stream has been deleted. They changed nothing.
+	//
+	// Preview: a minor version may change this field.
 	Deleted []uint32 `protobuf:"varint,1,rep,packed,name=deleted,proto3" json:"deleted,omitempty"`
 	// The indexes of those from before a seek of their stream. They changed nothing.
+	//
+	// Preview: a minor version may change this field.
 	Stale []uint32 `protobuf:"varint,2,rep,packed,name=stale,proto3" json:"stale,omitempty"`
 	// The indexes of those that follow a failed event of their stream. They changed nothing, and their records are
 	// delivered again.
+	//
+	// Preview: a minor version may change this field.
 	Refused       []uint32 `protobuf:"varint,3,rep,packed,name=refused,proto3" json:"refused,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

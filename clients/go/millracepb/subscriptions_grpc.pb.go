@@ -43,16 +43,16 @@ type SubscriptionServiceClient interface {
 	// Needs the operations `read` and `list-streams` on the whole prefix, and `consume` on a named consumer. The metadata
 	// `s2-encryption-key` applies to all streams.
 	//
-	// Preview: a minor version may change this method for named consumers (docs/reference/stability.md).
+	// A member that handles and commits its events in the order of their arrival needs only stable fields
+	// (docs/guides/grpc-member.md). A minor version may change those marked as preview (docs/reference/stability.md).
 	Subscribe(ctx context.Context, in *SubscribeRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[SubscribeResponse], error)
 	// Stores a consumer's progress. A cursor commits its own event and all earlier events of the same stream. Fails with
 	// `invalid`, and commits nothing, if a cursor was not issued for this consumer. Needs the operation `consume`.
 	//
-	// A commit with a `member_id` also shows that the member is alive. Send one every second, even without cursors. After
-	// 10 seconds without one, the member's session ends with `session_expired` if its consumer has another member. A
-	// commit of a member without a session also fails with that code, but only after its cursors have been committed.
-	//
-	// Preview: a minor version may change this method (docs/reference/stability.md).
+	// A commit with a `member_id` also shows that the member is alive. Send one after every event, including heartbeats,
+	// or else every second, even without cursors. After 10 seconds without one, the member's session ends with
+	// `session_expired` if its consumer has another member. A commit of a member without a session also fails with that
+	// code, but only after its cursors have been committed.
 	Commit(ctx context.Context, in *CommitRequest, opts ...grpc.CallOption) (*CommitResponse, error)
 }
 
@@ -113,16 +113,16 @@ type SubscriptionServiceServer interface {
 	// Needs the operations `read` and `list-streams` on the whole prefix, and `consume` on a named consumer. The metadata
 	// `s2-encryption-key` applies to all streams.
 	//
-	// Preview: a minor version may change this method for named consumers (docs/reference/stability.md).
+	// A member that handles and commits its events in the order of their arrival needs only stable fields
+	// (docs/guides/grpc-member.md). A minor version may change those marked as preview (docs/reference/stability.md).
 	Subscribe(*SubscribeRequest, grpc.ServerStreamingServer[SubscribeResponse]) error
 	// Stores a consumer's progress. A cursor commits its own event and all earlier events of the same stream. Fails with
 	// `invalid`, and commits nothing, if a cursor was not issued for this consumer. Needs the operation `consume`.
 	//
-	// A commit with a `member_id` also shows that the member is alive. Send one every second, even without cursors. After
-	// 10 seconds without one, the member's session ends with `session_expired` if its consumer has another member. A
-	// commit of a member without a session also fails with that code, but only after its cursors have been committed.
-	//
-	// Preview: a minor version may change this method (docs/reference/stability.md).
+	// A commit with a `member_id` also shows that the member is alive. Send one after every event, including heartbeats,
+	// or else every second, even without cursors. After 10 seconds without one, the member's session ends with
+	// `session_expired` if its consumer has another member. A commit of a member without a session also fails with that
+	// code, but only after its cursors have been committed.
 	Commit(context.Context, *CommitRequest) (*CommitResponse, error)
 	mustEmbedUnimplementedSubscriptionServiceServer()
 }

@@ -6264,8 +6264,8 @@ pub struct SubscribeRequest {
     /// For a consumer: a name of at most 128 bytes by which operators recognize the member, such as its host name.
     #[prost(string, tag = "7")]
     pub member_name: ::prost::alloc::string::String,
-    /// For a consumer: the time in seconds after which an event fails, unless it is committed or reported as a long job. At
-    /// most 86,400; 0 means 300.
+    /// For a consumer: the time in seconds after which an event fails, unless it is committed or reported as a long job.
+    /// At most 86,400; 0 means 300.
     #[prost(uint32, tag = "8")]
     pub commit_timeout_secs: u32,
     /// If true, batches include command records, such as fences and trims.
@@ -6273,6 +6273,8 @@ pub struct SubscribeRequest {
     pub include_commands: bool,
     /// For a consumer: the number of events that the member handles at the same time. The window always has room for that
     /// many. At most 1,000; 0 means 1.
+    ///
+    /// Preview: a minor version may change this field.
     #[prost(uint32, tag = "10")]
     pub concurrency: u32,
     /// For a consumer: the maximum number of records in one event. 0 means that only the window limits an event.
@@ -6313,7 +6315,9 @@ pub struct SubscribeResponse {
     /// For a batch: the number of command records that were left out.
     #[prost(uint32, tag = "9")]
     pub omitted_commands: u32,
-    /// For an event with a cursor: how the member must treat it.
+    /// For an event with a cursor: the details for a member that sends reports or failures.
+    ///
+    /// Preview: a minor version may change this field.
     #[prost(message, optional, tag = "10")]
     pub delivery: ::core::option::Option<Delivery>,
     /// The event. A client must ignore kinds that it does not know.
@@ -6340,6 +6344,8 @@ pub mod subscribe_response {
     }
 }
 /// The delivery of one event to a member.
+///
+/// Preview: a minor version may change this message.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Delivery {
     /// 1, plus the number of earlier deliveries of the event's first record that have not succeeded, for any reason. It
@@ -6404,6 +6410,8 @@ pub struct Heartbeat {
     #[prost(string, tag = "1")]
     pub member_id: ::prost::alloc::string::String,
     /// In the same heartbeat: the session's ID, for the member's reports.
+    ///
+    /// Preview: a minor version may change this field.
     #[prost(uint64, tag = "2")]
     pub session_id: u64,
 }
@@ -6424,10 +6432,14 @@ pub struct CommitRequest {
     pub member_id: ::prost::alloc::string::String,
     /// The member's progress. It needs `member_id`. Without it, the cursors and failures show the progress, which is only
     /// sufficient for a member that handles and commits all events in the order of their arrival.
+    ///
+    /// Preview: a minor version may change this field.
     #[prost(message, optional, tag = "5")]
     pub report: ::core::option::Option<MemberReport>,
     /// At most 1,000 events that the member has failed to handle. Their streams are delivered again from their positions,
     /// after a delay. It needs `member_id`, and the events must have been delivered to that member.
+    ///
+    /// Preview: a minor version may change this field.
     #[prost(message, repeated, tag = "6")]
     pub failures: ::prost::alloc::vec::Vec<EventFailure>,
     /// True in a member's last commit. Its streams go to the others at once, and the events that it has not committed do
@@ -6436,6 +6448,8 @@ pub struct CommitRequest {
     pub leave: bool,
 }
 /// The progress of one session. A later report replaces it.
+///
+/// Preview: a minor version may change this message.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct MemberReport {
     /// The `session_id` from the session's first heartbeat.
@@ -6458,6 +6472,8 @@ pub struct MemberReport {
     pub busy: bool,
 }
 /// An event whose handler is still running.
+///
+/// Preview: a minor version may change this message.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LongJob {
     /// The event's cursor. It may be from an earlier session.
@@ -6468,13 +6484,15 @@ pub struct LongJob {
     pub weight: u64,
 }
 /// An event that a member has failed to handle.
+///
+/// Preview: a minor version may change this message.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct EventFailure {
     /// The event's cursor.
     #[prost(bytes = "bytes", tag = "1")]
     pub cursor: ::prost::bytes::Bytes,
-    /// The delay before the next attempt in milliseconds, at most 3,600,000. If it is absent, the delay starts at 1 second,
-    /// and doubles with each attempt up to 5 minutes. With a delay, the event is postponed, which does not raise
+    /// The delay before the next attempt in milliseconds, at most 3,600,000. If it is absent, the delay starts at 1
+    /// second, and doubles with each attempt up to 5 minutes. With a delay, the event is postponed, which does not raise
     /// `Delivery.failures`.
     #[prost(uint32, optional, tag = "2")]
     pub delay_ms: ::core::option::Option<u32>,
@@ -6487,17 +6505,23 @@ pub struct EventFailure {
     #[prost(bool, tag = "4")]
     pub unstarted: bool,
 }
-/// The response of Commit.
+/// The response of Commit. A member does not have to act on it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CommitResponse {
     /// The indexes in `cursors` of those whose stream has been deleted. They changed nothing.
+    ///
+    /// Preview: a minor version may change this field.
     #[prost(uint32, repeated, tag = "1")]
     pub deleted: ::prost::alloc::vec::Vec<u32>,
     /// The indexes of those from before a seek of their stream. They changed nothing.
+    ///
+    /// Preview: a minor version may change this field.
     #[prost(uint32, repeated, tag = "2")]
     pub stale: ::prost::alloc::vec::Vec<u32>,
     /// The indexes of those that follow a failed event of their stream. They changed nothing, and their records are
     /// delivered again.
+    ///
+    /// Preview: a minor version may change this field.
     #[prost(uint32, repeated, tag = "3")]
     pub refused: ::prost::alloc::vec::Vec<u32>,
 }
@@ -6966,7 +6990,8 @@ pub mod subscription_service_client {
         /// Needs the operations `read` and `list-streams` on the whole prefix, and `consume` on a named consumer. The metadata
         /// `s2-encryption-key` applies to all streams.
         ///
-        /// Preview: a minor version may change this method for named consumers (docs/reference/stability.md).
+        /// A member that handles and commits its events in the order of their arrival needs only stable fields
+        /// (docs/guides/grpc-member.md). A minor version may change those marked as preview (docs/reference/stability.md).
         pub async fn subscribe(
             &mut self,
             request: impl tonic::IntoRequest<super::SubscribeRequest>,
@@ -6994,11 +7019,10 @@ pub mod subscription_service_client {
         /// Stores a consumer's progress. A cursor commits its own event and all earlier events of the same stream. Fails with
         /// `invalid`, and commits nothing, if a cursor was not issued for this consumer. Needs the operation `consume`.
         ///
-        /// A commit with a `member_id` also shows that the member is alive. Send one every second, even without cursors. After
-        /// 10 seconds without one, the member's session ends with `session_expired` if its consumer has another member. A
-        /// commit of a member without a session also fails with that code, but only after its cursors have been committed.
-        ///
-        /// Preview: a minor version may change this method (docs/reference/stability.md).
+        /// A commit with a `member_id` also shows that the member is alive. Send one after every event, including heartbeats,
+        /// or else every second, even without cursors. After 10 seconds without one, the member's session ends with
+        /// `session_expired` if its consumer has another member. A commit of a member without a session also fails with that
+        /// code, but only after its cursors have been committed.
         pub async fn commit(
             &mut self,
             request: impl tonic::IntoRequest<super::CommitRequest>,
