@@ -35,22 +35,38 @@ pub enum CreateOutcome {
 ///
 /// Fails if the bucket is unavailable or another writer has used the name.
 pub async fn create(sink: &(impl Sink + Sync), name: &str, object: Bytes) -> Result<(), TierError> {
-    match try_create(sink, name, &object).await {
-        Err(TierError::Unavailable(_)) => try_create(sink, name, &object).await,
-        result @ (Ok(()) | Err(TierError::Lost(_))) => result,
+    match create_or_read(sink, name, &object).await? {
+        None => Ok(()),
+        Some(existing) if planted!(existing == object, OwnCreateNotRecognized => false) => Ok(()),
+        Some(_) => Err(TierError::Lost(format!(
+            "{name}: object exists with different contents; another node or cluster is writing chunks to this \
+             location"
+        ))),
     }
 }
 
-async fn try_create(sink: &(impl Sink + Sync), name: &str, object: &Bytes) -> Result<(), TierError> {
+/// Creates an object, with one retry. If the name is taken, returns the existing object.
+///
+/// # Errors
+///
+/// Fails if the bucket is unavailable.
+pub(crate) async fn create_or_read(
+    sink: &(impl Sink + Sync),
+    name: &str,
+    object: &Bytes,
+) -> Result<Option<Bytes>, TierError> {
+    match try_create(sink, name, object).await {
+        Err(TierError::Unavailable(_)) => try_create(sink, name, object).await,
+        result @ (Ok(_) | Err(TierError::Lost(_))) => result,
+    }
+}
+
+async fn try_create(sink: &(impl Sink + Sync), name: &str, object: &Bytes) -> Result<Option<Bytes>, TierError> {
     if sink.put_if_absent(name, object.clone()).await? == CreateOutcome::Created {
-        return Ok(());
+        return Ok(None);
     }
     match sink.get_object(name).await {
-        Ok(existing) if planted!(existing == *object, OwnCreateNotRecognized => false) => Ok(()),
-        Ok(_) => Err(TierError::Lost(format!(
-            "{name}: object exists with different contents; another node or cluster is writing chunks to this \
-         location"
-        ))),
+        Ok(existing) => Ok(Some(existing)),
         Err(TierError::Lost(_)) => {
             Err(TierError::Unavailable(format!("{name}: a concurrent upload of this object is in progress")))
         }

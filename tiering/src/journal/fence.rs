@@ -21,7 +21,7 @@ use super::JournalLocation;
 use super::copies::{Bundle, bundle_of};
 use super::format::{JournalObject, Slot};
 use crate::bucket::Bucket;
-use crate::conditional_put::{CreateOutcome, Sink as _};
+use crate::conditional_put::{Sink as _, create_or_read};
 use crate::lookup::TierError;
 use crate::zones::Zones;
 
@@ -140,13 +140,7 @@ impl Slots {
     async fn fence(&self, slot: Slot, responses_count: usize) -> Result<Option<JournalObject>, TierError> {
         let put = |bucket: Bucket| {
             let name = self.name(slot);
-            async move {
-                if bucket.put_if_absent(&name, Bytes::new()).await? == CreateOutcome::Created {
-                    return Ok(Bytes::new());
-                }
-                // If the object is missing, a concurrent PUT is still in progress.
-                bucket.get_object(&name).await.map_err(|failure| TierError::Unavailable(failure.to_string()))
-            }
+            async move { create_or_read(&bucket, &name, &Bytes::new()).await.map(Option::unwrap_or_default) }
         };
         let found: Vec<_> = self
             .query_majority(responses_count, put)
@@ -339,3 +333,19 @@ const STRIDE_MAX: u64 = 16;
 const GRACE: Duration = Duration::from_secs(1);
 /// Delay after which a read is also sent to another bucket.
 const HEDGE_DELAY: Duration = Duration::from_millis(200);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::faulty_store::{Fault, FaultyStore};
+
+    #[tokio::test(start_paused = true)]
+    async fn fence_survives_a_conflict_with_its_own_repeated_put() {
+        let (store, bucket) = FaultyStore::bucket();
+        let slots = Slots::new(Zones::new(vec![bucket]), "journal".to_owned());
+        let slot = Slot { epoch: 1, number: 1 };
+        store.inject_next(&[Fault::Conflict]);
+        assert!(matches!(slots.fence(slot, 1).await, Ok(None)));
+        assert!(matches!(slots.check_not_fenced(slot).await, Err(TierError::Lost(_))));
+    }
+}
