@@ -43,6 +43,7 @@ impl HttpConnector for Connector {
 struct Transport {
     client: reqwest::Client,
     stall_limit: Duration,
+    allows_http: bool,
 }
 
 impl Transport {
@@ -52,9 +53,10 @@ impl Transport {
         let is_set = |key| value(key).is_some_and(|text| TRUE_VALUES.contains(&text.to_ascii_lowercase().as_str()));
         let is_default = |key| value(key) == ClientOptions::default().get_config_value(&key);
         let connect_limit = duration(Key::ConnectTimeout)?.filter(|_| !is_default(Key::ConnectTimeout));
+        let allows_http = is_set(Key::AllowHttp);
         let mut builder = reqwest::Client::builder()
             .user_agent(value(Key::UserAgent).unwrap_or_else(|| "millrace".to_owned()))
-            .https_only(!is_set(Key::AllowHttp))
+            .https_only(!allows_http)
             .danger_accept_invalid_certs(is_set(Key::AllowInvalidCertificates))
             .connect_timeout(connect_limit.unwrap_or(CONNECT_LIMIT))
             .dns_resolver(Arc::new(RotatingResolver::default()));
@@ -81,7 +83,8 @@ impl Transport {
         } else if is_set(Key::Http1Only) {
             builder = builder.http1_only();
         }
-        Ok(Self { client: builder.build()?, stall_limit: duration(Key::Timeout)?.unwrap_or(STALL_LIMIT) })
+        let stall_limit = duration(Key::Timeout)?.unwrap_or(STALL_LIMIT);
+        Ok(Self { client: builder.build()?, stall_limit, allows_http })
     }
 
     async fn send(&self, request: HttpRequest) -> Result<reqwest::Response, reqwest::Error> {
@@ -97,6 +100,11 @@ impl Transport {
 #[async_trait]
 impl HttpService for Transport {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        if !self.allows_http && request.uri().scheme_str() == Some("http") {
+            let reason = "the endpoint has no TLS; use https, or set AWS_ALLOW_HTTP, GOOGLE_ALLOW_HTTP or \
+                          AZURE_ALLOW_HTTP to `true`";
+            return Err(HttpError::new(HttpErrorKind::InvalidRequest, io::Error::other(reason)));
+        }
         let response = progress::timeout(self.stall_limit, self.send(request)).await;
         let response = response.ok_or_else(|| stalled(self.stall_limit))?.map_err(classify)?;
         let download = |body| Download { body, observers: Observers::current(), limit: self.stall_limit, stall: None };
