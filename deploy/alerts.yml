@@ -506,8 +506,9 @@ groups:
         annotations:
           summary: "Tier {{ $labels.operation }} requests of {{ $labels.instance }} keep failing"
           description: >-
-            The log fills up while uploads fail, and old records cannot be read while downloads fail. The server log
-            has the error. Check the credentials, the bucket and the network.
+            The log fills up while uploads to the tier fail, and old records cannot be read while downloads fail.
+            Express streams tolerate one failing bucket of three. The server log names the bucket and the error. Check
+            the credentials, the bucket and the network.
 
       - alert: MillraceTierDeletesFailing
         expr: increase(millrace_tier_failures_total{job="millrace",operation="delete"}[1h]) > 0

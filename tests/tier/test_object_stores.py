@@ -120,6 +120,15 @@ def test_doctor_checks_every_bucket_within_the_rules(site, tmp_path):
 
 
 @pytest.mark.ci
+def test_doctor_names_the_option_for_an_endpoint_without_tls(tmp_path):
+    with Bucket().endpoint() as tier:
+        command = [binary(), "doctor", "--data", tmp_path / "data", "--listen", "0", *SMALL, "--tier", Bucket.URL]
+        environment = os.environ | tier.environment | {"AWS_ALLOW_HTTP": "false"}
+        report = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=200).stdout
+    assert "AWS_ALLOW_HTTP" in report and not tier.requests
+
+
+@pytest.mark.ci
 @pytest.mark.guide("guides/aws.md")
 def test_the_buckets_of_the_aws_guide_pass_their_check(guide, tmp_path):
     small = {"LISTEN": "0", "SHARDS": "1", "WORKERS": "1", "SEGMENT_BYTES": "16MiB", "LOG_BYTES_MAX": "256MiB"}
@@ -191,6 +200,24 @@ def test_express_continues_without_one_of_its_buckets(site, tmp_path):
             assert stream.append(f"without {index}").status == 200
             zone.faults.throttle(0)
         assert bodies(stream) == [f"without {index}" for index in range(3)]
+
+
+@pytest.mark.ci
+def test_health_names_a_failing_express_bucket_until_it_recovers(tmp_path):
+    with contextlib.ExitStack() as stack:
+        site = separate_servers(stack, tmp_path)
+        server = stack.enter_context(site.server(tmp_path))
+        stream = create_stream(server, "express")
+
+        def is_reported():
+            assert stream.append("record").status == 200
+            health = raw_http.request(server.target, "GET", "/health").body.decode()
+            return "writes to bucket 2 of tier-express are failing" in health
+
+        site.zones[1].faults.throttle()
+        wait_until(is_reported, "the failing bucket is reported", 60)
+        site.zones[1].faults.throttle(0)
+        wait_until(lambda: not is_reported(), "the bucket has recovered", 60)
 
 
 @pytest.mark.parametrize(

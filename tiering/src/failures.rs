@@ -99,6 +99,12 @@ impl Monitor {
         }
     }
 
+    /// Returns true if all recent requests of this kind have failed, for longer than a brief error lasts.
+    #[must_use]
+    pub fn is_failing(&self, operation: Operation) -> bool {
+        self.outage(operation).is_lasting(Instant::now())
+    }
+
     fn succeeded(&self, operation: Operation) {
         Observers::current().report(Duration::ZERO);
         let ended = self.outage(operation).end(Instant::now());
@@ -132,6 +138,7 @@ pub(crate) fn error_chain(error: &dyn std::error::Error) -> String {
 #[derive(Debug, Default)]
 struct Outage {
     started: Option<Instant>,
+    last_failed: Option<Instant>,
     failures: u64,
     /// The last warning, which may belong to an earlier outage.
     warned: Option<Instant>,
@@ -141,12 +148,18 @@ impl Outage {
     /// Returns the number of consecutive failures if a warning is due.
     fn fail(&mut self, now: Instant) -> Option<u64> {
         self.started.get_or_insert(now);
+        self.last_failed = Some(now);
         self.failures += 1;
         if self.warned.is_some_and(|warned| now < warned + WARNING_INTERVAL) {
             return None;
         }
         self.warned = Some(now);
         Some(self.failures)
+    }
+
+    fn is_lasting(&self, now: Instant) -> bool {
+        let (Some(started), Some(last_failed)) = (self.started, self.last_failed) else { return false };
+        last_failed >= started + LASTING_OUTAGE_MIN && now < last_failed + OUTAGE_EXPIRY
     }
 
     /// Returns the number of failures and their duration if they caused a warning.
@@ -160,6 +173,9 @@ impl Outage {
 static FAILURES: [AtomicU64; Operation::ALL.len()] = [const { AtomicU64::new(0) }; Operation::ALL.len()];
 static SKIPPED_DELETIONS: AtomicU64 = AtomicU64::new(0);
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
+const LASTING_OUTAGE_MIN: Duration = Duration::from_secs(3);
+/// Without further requests, nothing shows whether a bucket has recovered, so its outage counts only for this time.
+const OUTAGE_EXPIRY: Duration = Duration::from_secs(60);
 
 #[cfg(test)]
 mod tests {
@@ -175,5 +191,19 @@ mod tests {
         assert_eq!((outage.fail(at(4)), outage.end(at(5))), (None, None));
         assert_eq!([outage.fail(at(29)), outage.fail(at(30))], [None, Some(2)]);
         assert_eq!(outage.end(at(31)), Some((2, Duration::from_secs(2))));
+    }
+
+    #[test]
+    fn outage_lasts_from_repeated_failures_until_a_success_or_a_minute_without_requests() {
+        let mut outage = Outage::default();
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        outage.fail(at(0));
+        assert!(!outage.is_lasting(at(10)));
+        outage.fail(at(10));
+        assert!(outage.is_lasting(at(69)));
+        assert!(!outage.is_lasting(at(70)));
+        outage.end(at(11));
+        assert!(!outage.is_lasting(at(11)));
     }
 }

@@ -274,7 +274,8 @@ impl Health {
                 pluralize(rewinding_count, "Raft group")
             ));
         }
-        let unavailable = self.unavailable_classes().into_iter();
+        // A halted node opens no journal, although its buckets are intact.
+        let unavailable = self.unavailable_classes().into_iter().filter(|_| self.tier.halt().is_none());
         lines.extend(unavailable.map(|class| {
             format!(
                 "storage class {class} is unavailable: appends to its streams fail. Check its buckets. If this node's \

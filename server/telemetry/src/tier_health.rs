@@ -8,6 +8,8 @@ use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use model::{FeatureLevel, Halt};
+use tiering::bucket::Bucket;
+use tiering::failures::Operation;
 use tiering::recovery_point::RecoveryPoint;
 use tokio::sync::watch;
 
@@ -29,6 +31,8 @@ pub struct TierHealth {
     bucket_identity: OnceLock<String>,
     is_bucket_confirmed: watch::Sender<bool>,
     has_rejected_bucket: AtomicBool,
+    /// The buckets of the class Express, in the order of their setting.
+    express_buckets: OnceLock<Vec<Bucket>>,
     is_superseded: AtomicBool,
     is_diverged: AtomicBool,
     /// The latest recovery point that this node has determined.
@@ -107,6 +111,11 @@ impl TierHealth {
         let _ = self.is_bucket_confirmed.subscribe().wait_for(|is_confirmed| *is_confirmed).await;
     }
 
+    /// Includes the failures of these buckets in the conditions.
+    pub fn watch_express_buckets(&self, buckets: Vec<Bucket>) {
+        self.express_buckets.get_or_init(|| buckets);
+    }
+
     /// Records that a bucket failed a check and stays unused until the next restart.
     pub fn reject_bucket(&self) {
         self.has_rejected_bucket.store(true, Ordering::Relaxed);
@@ -179,7 +188,22 @@ impl TierHealth {
             failing.map(|(_, operations)| format!("tier {operations} are failing: see the server log for the error"));
         let rejected = "a bucket was rejected and is not used: see `bucket rejected` in the server's log";
         let rejected = self.has_rejected_bucket.load(Ordering::Relaxed).then(|| rejected.to_owned());
-        mismatch.map(|mismatch| mismatch.text).into_iter().chain(rejected).chain(failing)
+        mismatch
+            .map(|mismatch| mismatch.text)
+            .into_iter()
+            .chain(rejected)
+            .chain(failing)
+            .chain(self.express_conditions())
+    }
+
+    /// Appends succeed without one of three buckets, so no other condition shows that the redundancy is lost.
+    fn express_conditions(&self) -> Vec<String> {
+        let buckets = self.express_buckets.get().into_iter().flatten().zip(1..);
+        let failing = buckets.filter(|(bucket, _)| bucket.monitor().is_failing(Operation::Put));
+        let describe = |(_, number): (_, u32)| {
+            format!("writes to bucket {number} of tier-express are failing: see the server log for the error")
+        };
+        failing.map(describe).collect()
     }
 }
 

@@ -122,6 +122,7 @@ impl Tier {
                 settings.tier_express
             );
         }
+        health.watch_express_buckets(express.clone());
         let tier = BucketCheck::new(bucket, health);
         let express: Vec<_> = express.into_iter().map(|zone| BucketCheck::new(zone, health)).collect();
         let threads = Arc::new(TierRuntime::start("tier", settings.workers, || ())?);
