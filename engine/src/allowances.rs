@@ -28,6 +28,8 @@ pub struct Resources {
     pub streams: u64,
     /// Memory for the keyed rows of data groups, in bytes.
     pub keyed_rows_bytes: u64,
+    /// Memory for idempotency keys, in bytes.
+    pub idempotency_keys_bytes: u64,
 }
 
 /// A shard's use of the shared resources.

@@ -31,7 +31,7 @@ pub use self::consumers::{CommitPositions, Committed, ConsumerCall, ListRanges, 
 pub use self::kafka::{CheckTransaction, DescribeProducers, GroupCoordinator, TransactionCoordinator, TrimStream};
 pub use self::leases::{AcquireLease, Acquisition, InspectLease, ReleaseLease, RenewLease};
 pub use self::listing::{FindClassStreams, ListGroupStreams, ListStreams, ListedStreams};
-pub use self::records::{AppendOutcome, CheckTail, Locate, OpenSession, QueryStatuses};
+pub use self::records::{AppendOutcome, CheckTail, ClearEpoch, Locate, OpenSession, QueryStatuses};
 pub use self::streams::{CreateStream, DescribeStream, EnsureStream, GetStreamConfig, ReconfigureStream};
 pub use self::usage::{MeterClassStorage, MeterGroupStorage, MeterStorage};
 use crate::event::{Op, Reply};

@@ -26,7 +26,7 @@ use model::lease::{LeaseDuration, LeaseHolder};
 use model::lost_found::FormerName;
 use model::network_policy::PolicyRef;
 use model::{
-    AccessToken, BasinId, BasinInfo, BasinName, Failure, FeatureLevel, FencingToken, GroupId, Halt, Holder, LeaseInfo,
+    AccessToken, BasinId, BasinInfo, BasinName, Epoch, Failure, FeatureLevel, FencingToken, GroupId, Halt, Holder, LeaseInfo,
     NamePrefix, NodeId, Position, Rejected, RetentionPolicy, StreamConfig, StreamId, StreamInfo, StreamName,
     TimestampingMode, TokenId, Unavailable,
 };
@@ -36,7 +36,7 @@ use tiering::recovery_point::SavedGroup;
 
 pub use self::delta::DeltaCodec;
 use crate::event::{
-    Abandonment, Appended, BackupMessage, Cancellation, ClassRequest, CompactionRequest, Follow, FollowerRead,
+    Abandonment, BackupMessage, Cancellation, ClassRequest, CompactionRequest, Follow, FollowerRead,
     GroupEnvelope, GroupMessage, GroupQuery, LastAdministrator, LeaderId, LeadershipCommand, LeaseRequest, Losses,
     MarkLost, Op, Origin, PeerMessage, Produce, ProducersAction, ProducersRequest, Provision, Read, ReadBatch,
     ReadStart, ReplicaLag, ReplicaMessage, Reply, RestoreAction, RestoreProgress, RestoreRequest, ScanResult,
@@ -137,18 +137,17 @@ trait Wire: Sized {
 }
 
 /// Implements [`Wire`] for a struct by encoding the listed fields in order.
-/// A field after `without` is not sent, and is decoded as its default.
 macro_rules! fields {
-    ($type:ident { $($field:ident),+ } $(without $local:ident)?) => {
+    ($type:ident { $($field:ident),+ }) => {
         impl Wire for $type {
             fn put(&self, out: &mut Encoder) {
-                let Self { $($field,)+ $($local: _)? } = self;
+                let Self { $($field,)+ } = self;
                 $($field.put(out);)+
             }
 
             fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
                 $(let $field = Wire::get(from)?;)+
-                Ok(Self { $($field,)+ $($local: Default::default())? })
+                Ok(Self { $($field,)+ })
             }
         }
     };
@@ -249,6 +248,7 @@ choices!(Op {
     150 MarkLost(request);
     151 StartScrub;
     13 Lease { target, request };
+    210 ClearEpoch { target, epoch };
     14 ListStreams { basin_id, prefix, start_after, limit };
     96 ListGroupStreams { group, basin_id, prefix, start_after, limit };
     15 MeterStorage(of);
@@ -412,7 +412,6 @@ choices!(Reply {
     130 Consumer(reply);
     100 Cluster(response);
 });
-fields!(Appended { start, end, tail, stream, class, times } without trim_point);
 fields!(ReadBatch { runs, records_count, metered_bytes, last, arrived_s });
 fields!(StreamLayout { info, config, class, group, tail, stored_bytes, replicas, base, own });
 fields!(SavedGroup { group, term, index, base_index, chunks });
@@ -451,6 +450,9 @@ choices!(Rejected {
     31 WriterConflict(reason);
     60 LeaseHeld(lease);
     61 WrongKey;
+    70 IdempotencyKeyConflict;
+    71 EpochMismatch(epoch);
+    72 EpochRaiseDenied;
 });
 choices!(Unavailable {
     1 Busy { retry_after_ms };
@@ -469,6 +471,7 @@ choices!(Unavailable {
     14 Halted(halt);
     15 Rewinding;
     16 EarlyBatch;
+    17 TooManyKeys;
 });
 choices!(Halt {
     1 Superseded;
@@ -650,6 +653,7 @@ plain! {
     LeaseDuration: |value, w| w.u32(value.as_ms()), |r| {
         LeaseDuration::try_from(u64::from(r.u32()?)).map_err(|_| Malformed)
     };
+    Epoch: |value, w| w.u64(value.get()), |r| Epoch::new(r.u64()?).ok_or(Malformed);
     Lease: |value, w| value.encode(w), |r| Lease::decode(r);
     Cipher: |value, w| put_cipher(w, Some(*value)), |r| get_cipher(r)?.ok_or(Malformed);
     StreamConfig: |value, w| put_stream_config(w, value), |r| get_stream_config(r);

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use crate::claim::Redirect;
+use crate::epoch::Epoch;
 use crate::kafka::ErrorCode;
 use crate::lease::LeaseInfo;
 use crate::limits::TOKENS_MAX;
@@ -76,6 +77,13 @@ pub enum Rejected {
     OutcomeUnknown,
     /// 409 `writer_conflict`: the batch does not continue or repeat its writer's batches. The text gives the reason.
     WriterConflict(String),
+    /// 422 `idempotency_key_conflict`: the stream has stored other records with the batch's idempotency key.
+    IdempotencyKeyConflict,
+    /// 409 `epoch_mismatch`, with the stream's epoch. An append has a lower one or none, or a request to clear the epoch
+    /// names another.
+    EpochMismatch(Epoch),
+    /// 403 `permission_denied`: the append would raise the stream's epoch, which needs the operation `fence`.
+    EpochRaiseDenied,
     /// 416 with the tail.
     Unwritten(Position),
     /// 422 `invalid`.
@@ -137,6 +145,8 @@ pub enum Unavailable {
     Rewinding,
     /// The batch has arrived before an earlier one of its writer or Kafka producer: 429 `rate_limited`, not applied.
     EarlyBatch,
+    /// The memory for idempotency keys is used up, or the holder's share of it: 429 `rate_limited`, not applied.
+    TooManyKeys,
 }
 
 /// The reason why a server or cluster has stopped writing, both to its streams and to its tier. It still serves reads.
@@ -183,6 +193,7 @@ impl Unavailable {
             | Self::Halted(_)
             | Self::Rewinding
             | Self::EarlyBatch
+            | Self::TooManyKeys
             | Self::NotLeader => Outcome::NotApplied,
             Self::Storage | Self::TierTimeout | Self::LeaderUnreachable => Outcome::Unknown,
         }
@@ -280,6 +291,14 @@ impl fmt::Display for Rejected {
                  nothing; if no earlier attempt can have stored it, get a new `known_tail` and send it again",
             ),
             Self::WriterConflict(reason) => write!(f, "{reason}; give each writer a new random ID"),
+            Self::IdempotencyKeyConflict => f.write_str(
+                "the stream has stored other records with this idempotency key; repeat exactly the same records, \
+                 including their timestamps, or use a new key",
+            ),
+            Self::EpochMismatch(epoch) => write!(f, "epoch mismatch: the stream's epoch is {epoch}"),
+            Self::EpochRaiseDenied => f.write_str(
+                "the append would raise the stream's epoch, which needs permission for the operation `fence`",
+            ),
             Self::Unwritten(tail) => write!(f, "cannot read at or beyond the tail (sequence number {})", tail.seq_num),
             Self::Invalid(reason) => f.write_str(reason),
             Self::Kafka(code) => code.fmt(f),
@@ -315,6 +334,10 @@ impl fmt::Display for Unavailable {
             Self::EarlyBatch => {
                 "the batch has overtaken an earlier one, and was not stored; send the unacknowledged batches again, \
                  in order"
+            }
+            Self::TooManyKeys => {
+                "the memory for idempotency keys is used up, or this principal's share of it; retry after older keys \
+                 have expired, shorten the `idempotency-window` setting, or give the server more memory"
             }
             Self::Draining => "the server is draining, connect again",
             Self::Storage => {

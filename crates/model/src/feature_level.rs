@@ -61,6 +61,12 @@ pub enum Feature {
     BatchedEntries,
     /// Shards measure each other with probes, and the reply to a forwarded append separates the disk from the quorum.
     SlowNodes,
+    /// A Raft group stores the idempotency keys of recent appends.
+    IdempotencyKeys,
+    /// A stream stores the highest epoch of its appends.
+    Epochs,
+    /// An acquisition of a lease can be repeated, and generations rise beyond those of a deleted or lost stream.
+    RepeatableLeases,
 }
 
 /// The feature levels that a node stores in its data directory. They differ only during a finalization.
@@ -110,7 +116,7 @@ impl FeatureLevel {
 
 impl Feature {
     /// All features above [`FeatureLevel::BASE`].
-    pub const ALL: [Self; 20] = [
+    pub const ALL: [Self; 23] = [
         Self::SkipTimes,
         Self::UploadPositions,
         Self::CatalogDeltas,
@@ -131,6 +137,9 @@ impl Feature {
         Self::ForwardedCallers,
         Self::BatchedEntries,
         Self::SlowNodes,
+        Self::IdempotencyKeys,
+        Self::Epochs,
+        Self::RepeatableLeases,
     ];
 
     /// Returns the first level that has the feature.
@@ -154,6 +163,9 @@ impl Feature {
             | Self::ForwardedCallers
             | Self::BatchedEntries
             | Self::SlowNodes
+            | Self::IdempotencyKeys
+            | Self::Epochs
+            | Self::RepeatableLeases
             | Self::RetentionForEver => FeatureLevel(5),
         }
     }
@@ -187,6 +199,9 @@ impl Feature {
             Self::ForwardedCallers => "fair turns and deadlines for the appends that another node forwards",
             Self::BatchedEntries => "fewer messages between nodes under load",
             Self::SlowNodes => "moving leaders and readers away from a node whose links or CPUs are slow",
+            Self::IdempotencyKeys => "appends with an idempotency key",
+            Self::Epochs => "appends with an epoch",
+            Self::RepeatableLeases => "lease acquisitions that can be repeated, and generations that serve as epochs",
             Self::PieceKindChecksums => "a more complete checksum in the checkpoints on the local disks",
             Self::RetentionForEver => {
                 "an INFINITE RETENTION instead of 7 days for new basins and topics and for Kafka's offsets, unless \

@@ -77,7 +77,7 @@ impl ErrorCode {
             Rejected::GrantRemoved => unauthorized,
             Rejected::TokenNoLongerValid => retriable,
             Rejected::Unwritten(_) => Self::OffsetOutOfRange,
-            Rejected::LeaseHeld(_) => Self::PolicyViolation,
+            Rejected::LeaseHeld(_) | Rejected::EpochMismatch(_) => Self::PolicyViolation,
             Rejected::TooManyBasins { .. } | Rejected::TooManyStreams | Rejected::TooManyTokens => {
                 Self::PolicyViolation
             }
@@ -91,6 +91,8 @@ impl ErrorCode {
             | Rejected::PolicyInUse(_)
             | Rejected::OutcomeUnknown
             | Rejected::WriterConflict(_)
+            | Rejected::IdempotencyKeyConflict
+            | Rejected::EpochRaiseDenied
             | Rejected::WrongKey
             | Rejected::FencingTokenMismatch(_)
             | Rejected::SeqNumMismatch(_) => Self::InvalidRequest,
@@ -116,6 +118,7 @@ const fn needs_another_node(unavailable: &Unavailable) -> bool {
         | Unavailable::SessionPoisoned
         | Unavailable::Conflict
         | Unavailable::EarlyBatch
+        | Unavailable::TooManyKeys
         | Unavailable::TierTimeout => false,
     }
 }

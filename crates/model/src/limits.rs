@@ -17,6 +17,8 @@ pub const RECEIVED_FRAME_BYTES_MAX: usize = 5 << 19;
 pub const RECORD_STORED_BYTES_MAX: usize = FRAME_PAYLOAD_BYTES_MAX - 64;
 /// Maximum length of a fencing token, in bytes.
 pub const FENCING_TOKEN_BYTES_MAX: usize = 36;
+/// Maximum length of an idempotency key, in bytes.
+pub const IDEMPOTENCY_KEY_BYTES_MAX: usize = 128;
 /// Maximum length of a request token, in bytes.
 pub const REQUEST_TOKEN_BYTES_MAX: usize = 36;
 /// Allowed length of a basin name, in bytes.

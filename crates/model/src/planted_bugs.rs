@@ -326,6 +326,9 @@ mutations! {
     TimestampsDecrease, "timestamps-decrease", "engine/src/stream/admit.rs", "Timestamps within a batch may decrease";
     TimestampsUncapped, "timestamps-uncapped", "engine/src/stream/admit.rs", "Future timestamps are accepted on streams that should cap them";
     WritersOnLeaderOnly, "writers-on-leader-only", "engine/src/shard/groups.rs", "Only the leader records idempotent writers, so a retry after a failover is stored again";
+    KeyExpiresEarly, "key-expires-early", "engine/src/idempotency/expiry.rs", "An idempotency key expires after half of the window";
+    EpochNotInCheckpoint, "epoch-not-in-checkpoint", "engine/src/stream/checkpoint_row.rs", "A checkpoint or snapshot omits the epoch of a stream";
+    PendingEpochIgnored, "pending-epoch-ignored", "engine/src/stream/pending.rs", "An append is checked against the applied epoch, although a higher one is staged";
     EvictionLeavesNoTrace, "eviction-leaves-no-trace", "engine/src/stream/writers.rs", "A stream forgets that it has evicted a writer, so a late retry is stored again";
     ConditionsBeforeRetry, "conditions-before-retry", "engine/src/shard/dispatch/writes/writers.rs", "`match_seq_num` is checked before a retry is recognized, so a stored batch is reported as rejected";
     SessionNotPoisoned, "session-not-poisoned", "crates/sim/src/single_node/tampering.rs", "A session continues after one of its inputs has failed";

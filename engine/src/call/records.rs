@@ -1,7 +1,7 @@
 //! The calls that append and read the records of a stream.
 
 use model::config::StreamCipher;
-use model::{Failure, GroupId, Position, StreamId};
+use model::{Epoch, Failure, GroupId, Position, StreamId};
 
 use super::Call;
 use crate::event::{
@@ -88,6 +88,28 @@ impl Call for OpenSession {
 
     fn from_reply(reply: Reply) -> Result<Self::Output, Box<Reply>> {
         if let Reply::SessionOpened(stream, cipher) = reply { Ok((stream, cipher)) } else { Err(reply.into()) }
+    }
+}
+
+/// Removes the epoch of a stream. Succeeds also if the stream has none.
+#[derive(Debug, Clone)]
+pub struct ClearEpoch {
+    /// The stream.
+    pub target: Target,
+    /// The epoch that the stream must have.
+    pub epoch: Epoch,
+}
+
+impl Call for ClearEpoch {
+    type Output = ();
+
+    fn into_op(self) -> Op {
+        let Self { target, epoch } = self;
+        Op::ClearEpoch { target, epoch }
+    }
+
+    fn from_reply(reply: Reply) -> Result<Self::Output, Box<Reply>> {
+        if matches!(reply, Reply::Done) { Ok(()) } else { Err(reply.into()) }
     }
 }
 

@@ -52,6 +52,10 @@ pub struct ShardLimits {
     pub streams_max: usize,
     /// Memory for idempotent writers on the node, in bytes. The shards of storage classes, if any, get a quarter.
     pub writers_bytes_max: usize,
+    /// The time for which a stream remembers an idempotency key at least, in microseconds.
+    pub idempotency_window_us: u64,
+    /// Memory for idempotency keys on the node, in bytes. The shards of storage classes, if any, get a quarter.
+    pub idempotency_keys_bytes_max: usize,
     /// Memory for keyed rows on the node, in bytes. The metadata group gets a fixed part, as if it were one more shard.
     /// The shards share the rest for their data groups.
     pub keyed_rows_bytes_max: usize,
@@ -72,6 +76,8 @@ impl Default for ShardLimits {
             basins_max: 100_000,
             streams_max: usize::MAX,
             writers_bytes_max: usize::MAX,
+            idempotency_window_us: ShardConfig::IDEMPOTENCY_WINDOW_US,
+            idempotency_keys_bytes_max: usize::MAX,
             keyed_rows_bytes_max: 256 << 20,
             consumer_groups: GroupConfig::DEFAULT,
             transactions: TransactionConfig::DEFAULT,
@@ -244,6 +250,7 @@ impl NodeConfig {
             segments: segments_max,
             streams: self.limits.streams_max as u64,
             keyed_rows_bytes: (self.limits.keyed_rows_bytes_max - self.metadata_rows_bytes_max(shards_count)) as u64,
+            idempotency_keys_bytes: self.native_keys_bytes() as u64,
         }
     }
 
@@ -283,6 +290,8 @@ impl NodeConfig {
             writer_idle_s: ShardConfig::WRITER_IDLE_S,
             writers_bytes_max: (self.limits.writers_bytes_max - self.class_writers_bytes())
                 / usize::from(superblock.placement.shards_count),
+            idempotency_window_us: self.limits.idempotency_window_us,
+            idempotency_keys_bytes_max: self.native_keys_bytes() / usize::from(superblock.placement.shards_count),
             checkpoint_log_bytes: self.limits.checkpoint_log_bytes,
             scrub_interval_s: self.scrub_interval_s,
             latency_goal_us: self.latency_goal_us,
@@ -316,6 +325,7 @@ impl NodeConfig {
             cache_bytes_max: CLASS_CACHE_BYTES,
             index_bytes_max: CLASS_INDEX_BYTES / 5 * 4,
             writers_bytes_max: self.class_writers_bytes() / self.class_groups().len().max(1),
+            idempotency_keys_bytes_max: self.class_keys_bytes() / self.class_groups().len().max(1),
             checkpoint_log_bytes: 4 * SEGMENT_BYTES_MIN,
             tier_flush_us: self.tier_flush_us.min(CLASS_FLUSH_US_MAX),
             accept_data_loss: false,
@@ -325,6 +335,14 @@ impl NodeConfig {
 
     fn class_writers_bytes(&self) -> usize {
         if self.class_groups().is_empty() { 0 } else { self.limits.writers_bytes_max / 4 }
+    }
+
+    fn class_keys_bytes(&self) -> usize {
+        if self.class_groups().is_empty() { 0 } else { self.limits.idempotency_keys_bytes_max / 4 }
+    }
+
+    fn native_keys_bytes(&self) -> usize {
+        self.limits.idempotency_keys_bytes_max - self.class_keys_bytes()
     }
 
     /// Returns the memory budget of all shards together.

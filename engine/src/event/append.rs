@@ -5,7 +5,7 @@ use std::num::NonZeroU32;
 use coordinators::producers::Guard;
 use model::kafka::{KafkaBatch, TopicId};
 use model::writer::AppendWriter;
-use model::{Batch, FencingToken, GroupId, NodeId};
+use model::{Batch, Epoch, FencingToken, GroupId, KeyedBatch, NodeId};
 
 use crate::event::target::{StreamSpec, Target};
 
@@ -26,10 +26,38 @@ pub struct Append {
     pub session: Option<SessionId>,
     /// Present if another node forwarded the append.
     pub origin: Option<Box<Origin>>,
-    /// Present if the append is idempotent.
-    pub writer: Option<Box<AppendWriter>>,
+    /// Present if the append has a writer, an idempotency key or an epoch. See [`AppendIdentity::boxed`].
+    pub identity: Option<Box<AppendIdentity>>,
     /// The client that waits for an append outside a session.
     pub caller: Caller,
+}
+
+/// The optional fields that identify a batch and its sender. They share one box, because a `Request` has no spare bytes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct AppendIdentity {
+    /// The idempotent writer.
+    pub writer: Option<AppendWriter>,
+    /// The idempotency key.
+    pub key: Option<KeyedBatch>,
+    /// The sender's epoch.
+    pub epoch: Option<AppendEpoch>,
+}
+
+impl AppendIdentity {
+    /// Returns the value for [`Append::identity`], which is `None` if no field is present.
+    #[must_use]
+    pub fn boxed(self) -> Option<Box<Self>> {
+        (self != Self::default()).then(|| Box::new(self))
+    }
+}
+
+/// The epoch of an append.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct AppendEpoch {
+    /// The epoch.
+    pub epoch: Epoch,
+    /// True if the client has the permission `fence`, without which the epoch must equal the stream's.
+    pub may_raise: bool,
 }
 
 /// The facts about the client of an append that matter under an overload.
@@ -64,9 +92,33 @@ impl Append {
             create: None,
             session: None,
             origin: None,
-            writer: None,
+            identity: None,
             caller: Caller { connection: 0, timeout_us: None },
         }
+    }
+
+    /// Returns the idempotent writer.
+    #[must_use]
+    pub fn writer(&self) -> Option<&AppendWriter> {
+        self.identity.as_ref()?.writer.as_ref()
+    }
+
+    /// Returns the idempotency key.
+    #[must_use]
+    pub fn key(&self) -> Option<KeyedBatch> {
+        self.identity.as_ref()?.key
+    }
+
+    /// Returns the sender's epoch.
+    #[must_use]
+    pub fn epoch(&self) -> Option<AppendEpoch> {
+        self.identity.as_ref()?.epoch
+    }
+
+    /// Returns true if the append can be sent again without being stored twice.
+    #[must_use]
+    pub fn is_idempotent(&self) -> bool {
+        self.writer().is_some() || self.key().is_some()
     }
 }
 

@@ -143,6 +143,8 @@ pub struct Appended {
     pub stream: StreamId,
     /// The storage class under which the append is metered.
     pub class: MeteredClass,
+    /// True if an earlier append with the same idempotency key has stored the batch, and this one has stored nothing.
+    pub is_repeat: bool,
     /// Timings for the latency histograms.
     pub times: AppendTimes,
 }

@@ -8,7 +8,9 @@ use coordinators::transactions::TransactionRequest;
 use model::config::{BasinConfig, BasinReconfiguration, StreamReconfiguration};
 use model::kafka::{Marker, TopicId};
 use model::lease::{LeaseDuration, LeaseHolder};
-use model::{AccessToken, BasinId, BasinName, FencingToken, GroupId, Holder, NamePrefix, NodeId, StreamName, TokenId};
+use model::{
+    AccessToken, BasinId, BasinName, Epoch, FencingToken, GroupId, Holder, NamePrefix, NodeId, StreamName, TokenId,
+};
 use registry::{PartitionAction, RegistryRequest};
 use replication::control::{ClusterRequest, ReplicaCommand};
 
@@ -177,6 +179,13 @@ pub enum Op {
         target: Target,
         /// The lease operation.
         request: LeaseRequest,
+    },
+    /// Removes a stream's epoch. Replies with `Reply::Done`, also if it has none.
+    ClearEpoch {
+        /// The stream.
+        target: Target,
+        /// The epoch that the stream must have.
+        epoch: Epoch,
     },
     /// Lists, in order, the streams of a basin that are on this shard. Replies with `Reply::Streams`.
     ListStreams {
@@ -432,6 +441,7 @@ macro_rules! target_of {
             | Op::SyncPartition { target, .. }
             | Op::TrimStream { target, .. }
             | Op::Lease { target, .. }
+            | Op::ClearEpoch { target, .. }
             | Op::MeterStorage(UsageScope::Stream(target)) => Some(target),
             Op::EndSession(_)
             | Op::StartScrub
@@ -571,6 +581,7 @@ impl Op {
             | Self::SyncPartition { target, .. }
             | Self::TrimStream { target, .. }
             | Self::Lease { target, .. }
+            | Self::ClearEpoch { target, .. }
             | Self::MeterStorage(UsageScope::Stream(target)) => Some(target.group),
             Self::CreateBasin { .. }
             | Self::EnsureBasin { .. }
@@ -683,6 +694,7 @@ impl Op {
             | Self::SyncPartition { .. }
             | Self::TrimStream { .. }
             | Self::Lease { .. }
+            | Self::ClearEpoch { .. }
             | Self::CreateBasin { .. }
             | Self::EnsureBasin { .. }
             | Self::ReconfigureBasin { .. }

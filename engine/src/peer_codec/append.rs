@@ -1,24 +1,25 @@
 //! The peer encoding of an append.
 //!
-//! It ends with a byte of flags, which announce the origin, the writer and the caller.
+//! It ends with a byte of flags, which announce the origin, the writer, the caller, the key and the epoch.
 
 use std::num::NonZeroU32;
 
 use bytes::Bytes;
-use model::Batch;
 use model::forwarded::RecordLocation;
 use model::limits::BATCH_RECORDS_MAX;
 use model::writer::{AppendWriter, WRITER_TAG_BYTES, WriterTag};
+use model::{Batch, IdempotencyKey, KeyedBatch};
 
 use super::encryption::{get_prefix, put_prefix};
 use super::read::{get_flags, put_flags};
 use super::{Decoder, Encoder, Wire};
-use crate::event::{Append, AppendTimes, Caller};
+use crate::event::{Append, AppendEpoch, AppendIdentity, AppendTimes, Appended, Caller};
 use crate::format::codec::Malformed;
 
 impl Wire for Append {
     fn put(&self, out: &mut Encoder) {
-        let Self { target, batch, match_seq_num, fencing_token, create, session, origin, writer, caller } = self;
+        let Self { target, batch, match_seq_num, fencing_token, create, session, origin, identity, caller } = self;
+        let AppendIdentity { writer, key, epoch } = identity.as_deref().copied().unwrap_or_default();
         target.put(out);
         batch.put(out);
         match_seq_num.put(out);
@@ -26,11 +27,18 @@ impl Wire for Append {
         create.put(out);
         session.put(out);
         let has_caller = *caller != Caller::default();
-        put_flags([origin.is_some(), writer.is_some(), has_caller], out);
+        put_flags([origin.is_some(), writer.is_some(), has_caller, key.is_some(), epoch.is_some()], out);
         origin.iter().for_each(|origin| origin.put(out));
         writer.iter().for_each(|writer| writer.put(out));
         if has_caller {
             out.head.u32(caller.connection).u32(caller.timeout_us.map_or(0, NonZeroU32::get));
+        }
+        if let Some(KeyedBatch { key, fingerprint }) = key {
+            out.head.raw(&key.0).u32(fingerprint);
+        }
+        if let Some(AppendEpoch { epoch, may_raise }) = epoch {
+            epoch.put(out);
+            may_raise.put(out);
         }
     }
 
@@ -41,16 +49,57 @@ impl Wire for Append {
         let fencing_token = Wire::get(from)?;
         let create = Wire::get(from)?;
         let session = Wire::get(from)?;
-        let [has_origin, has_writer, has_caller] = get_flags(from)?;
+        let [has_origin, has_writer, has_caller, has_key, has_epoch] = get_flags(from)?;
         let origin = if has_origin { Some(Wire::get(from)?) } else { None };
         let writer = if has_writer { Some(Wire::get(from)?) } else { None };
         let mut caller = Caller::default();
         if has_caller {
             caller = Caller { connection: from.head.u32()?, timeout_us: NonZeroU32::new(from.head.u32()?) };
         }
-        Ok(Self { target, batch, match_seq_num, fencing_token, create, session, origin, writer, caller })
+        let mut identity = AppendIdentity { writer, ..AppendIdentity::default() };
+        if has_key {
+            let key = IdempotencyKey(from.head.take(16)?.try_into().map_err(|_| Malformed)?);
+            identity.key = Some(KeyedBatch { key, fingerprint: from.head.u32()? });
+        }
+        if has_epoch {
+            identity.epoch = Some(AppendEpoch { epoch: Wire::get(from)?, may_raise: Wire::get(from)? });
+        }
+        let identity = identity.boxed();
+        Ok(Self { target, batch, match_seq_num, fencing_token, create, session, origin, identity, caller })
     }
 }
+
+/// The trim point is not sent. A repeat, which needs feature level 5, has a marker before the class.
+impl Wire for Appended {
+    fn put(&self, out: &mut Encoder) {
+        let Self { start, end, tail, trim_point: _, stream, class, is_repeat, times } = self;
+        start.put(out);
+        end.put(out);
+        tail.put(out);
+        stream.put(out);
+        if *is_repeat {
+            out.head.u8(IS_REPEAT);
+        }
+        class.put(out);
+        times.put(out);
+    }
+
+    fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
+        let start = Wire::get(from)?;
+        let end = Wire::get(from)?;
+        let tail = Wire::get(from)?;
+        let stream = Wire::get(from)?;
+        let is_repeat = from.head.rest().first() == Some(&IS_REPEAT);
+        if is_repeat {
+            from.head.u8()?;
+        }
+        let class = Wire::get(from)?;
+        Ok(Self { start, end, tail, trim_point: 0, stream, class, is_repeat, times: Wire::get(from)? })
+    }
+}
+
+/// The marker byte of a repeat. No class has this tag.
+const IS_REPEAT: u8 = 0x80;
 
 /// The times end their frame, so the last one can be optional.
 impl Wire for AppendTimes {

@@ -69,6 +69,10 @@ pub struct ShardConfig {
     pub writer_idle_s: u32,
     /// Memory for idempotent writers, in bytes. Beyond it, the idlest are forgotten before `writer_idle_s`.
     pub writers_bytes_max: usize,
+    /// The time for which a stream remembers an idempotency key at least, in microseconds.
+    pub idempotency_window_us: u64,
+    /// Memory for idempotency keys until the first allowance, in bytes. At the limit, new keys are refused.
+    pub idempotency_keys_bytes_max: usize,
     /// The amount of log written between two checkpoints. Large checkpoints are further apart.
     pub checkpoint_log_bytes: u64,
     /// The seconds between the starts of two passes of the scrubber, or 0 if only an operator starts them.
@@ -100,6 +104,8 @@ pub struct ShardConfig {
 impl ShardConfig {
     /// The default of [`Self::latency_goal_us`].
     pub const LATENCY_GOAL_US: u64 = 10_000;
+    /// The default of [`Self::idempotency_window_us`].
+    pub const IDEMPOTENCY_WINDOW_US: u64 = 300_000_000;
     /// The value of [`Self::writer_idle_s`] that the API promises.
     pub const WRITER_IDLE_S: u32 = 15 * 60;
     /// The value of [`Self::base_catalog_bytes_min`] in a server. A smaller upload costs less than a further request.
@@ -131,6 +137,8 @@ impl ShardConfig {
             transactions: TransactionConfig::default(),
             writer_idle_s: Self::WRITER_IDLE_S,
             writers_bytes_max: usize::MAX,
+            idempotency_window_us: Self::IDEMPOTENCY_WINDOW_US,
+            idempotency_keys_bytes_max: usize::MAX,
             checkpoint_log_bytes: 1 << 20,
             scrub_interval_s: 0,
             has_tier: false,

@@ -52,6 +52,14 @@ pub struct ShardStats {
     pub writers_count: u64,
     /// Writers that those replicas have evicted for a bound, before they became idle.
     pub writers_evicted_early_total: u64,
+    /// Appends that were recognized by their idempotency key, and not stored again.
+    pub repeated_appends_total: u64,
+    /// The number of idempotency keys that the replicas of this shard remember.
+    pub idempotency_keys_count: u64,
+    /// The memory that counts for those keys, in bytes.
+    pub idempotency_keys_bytes: u64,
+    /// Appends that were refused because the memory for idempotency keys, or a share of it, was used up.
+    pub idempotency_keys_refused_total: u64,
     /// Commit markers that this node wrote as the leader.
     pub commit_markers_total: u64,
     /// Records that were deleted with their stream before a consumer committed them, counted on the leader.

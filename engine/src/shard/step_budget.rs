@@ -92,6 +92,7 @@ impl StepKind {
                 | Op::MarkLost(_)
                 | Op::StartScrub
                 | Op::Lease { .. }
+                | Op::ClearEpoch { .. }
                 | Op::CreateBasin { .. }
                 | Op::EnsureBasin { .. }
                 | Op::ReconfigureBasin { .. }

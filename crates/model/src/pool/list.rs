@@ -226,6 +226,12 @@ pools! {
         at_limit: "A retriable error for a new producer",
         remedy: "Revoke the token. Idle producers are evicted after 15 minutes",
     }
+    IdempotencyKeys {
+        name: "Idempotency keys",
+        size: "Their part of the node's [memory](#idempotency-keys). They count for the principal that appends",
+        at_limit: "429 for an append with a new key. Repeats and appends without a key succeed",
+        remedy: "Revoke the token. Keys expire after `idempotency-window`",
+    }
     // A lost record cannot be retried, so several floods at once must leave room.
     AuditQueue {
         name: "Audit records that wait for the log",

@@ -340,6 +340,7 @@ impl Dispatcher {
                 step.effects.reply(to, Reply::Done);
             }
             Op::Lease { target, request } => self.handle_lease(step, to, &target, request),
+            Op::ClearEpoch { target, epoch } => self.clear_epoch(step, to, &target, epoch),
             Op::ListStreams { basin_id, prefix, start_after, limit } => {
                 let lists = step.groups.iter().map(|g| g.applied.streams.list(basin_id, &prefix, &start_after));
                 let (page, has_more) = merge_lists(lists, limit);
@@ -459,6 +460,7 @@ pub(super) fn log_bytes_max(groups: &Groups, op: &Op) -> usize {
         | Op::NoteClaim { .. }
         | Op::SyncPartition { .. }
         | Op::TrimStream { .. }
+        | Op::ClearEpoch { .. }
         | Op::CreateBasin { .. }
         | Op::EnsureBasin { .. }
         | Op::ReconfigureBasin { .. }
