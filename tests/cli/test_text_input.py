@@ -51,6 +51,13 @@ def test_lines_that_end_with_cr_do_not_become_one_record(cli, stream):
     assert stream.tail()["seq_num"] == 0
 
 
+@pytest.mark.ci
+def test_malformed_utf16_ends_the_input_at_its_line(cli, stream):
+    error = cli.error("append", address(stream), data="a\nb\ud83d\nc\n".encode("utf-16", "surrogatepass"))
+    assert "line 2" in error and "UTF-16" in error
+    assert cli.text("read", address(stream)) == "a\n"
+
+
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
 def test_file_that_takes_many_reads_keeps_its_lines(cli, stream, tmp_path, encoding):
     lines = [f"{number}😀" + "é" * (number % 300) for number in range(2000)]

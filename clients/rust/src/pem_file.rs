@@ -1,6 +1,6 @@
 //! Certificates and private keys in PEM files (RFC 7468).
 //!
-//! A PEM parser skips all text that it does not recognize, so a damaged bundle can lose a certificate without an error.
+//! A PEM parser skips all text that it does not recognize, so a corrupt bundle can lose a certificate without an error.
 //! This module therefore compares the number of certificates with the number of their boundary lines.
 
 use std::io::{self, ErrorKind};
