@@ -96,7 +96,7 @@ def test_read_selects_a_range(cli, stream):
         (["read", "--last", 1], [11]),
         (["read", "--seq-num", 12], []),
         (["read", "--follow", "--count", 2], [0, 1]),
-        (["read", "--follow", "--until", 2000], [0]),
+        (["read", "--follow", "--until", "@2"], [0]),
         (["tail"], range(2, 12)),
         (["tail", "--position"], [12]),
     ]:

@@ -26,3 +26,4 @@ def test_an_ambiguous_time_is_refused_with_a_remedy(target, stream):
     for number in (1_577_836_800, 20200101):
         error = cli.error("read", address(stream), "--until", number, status=2)
         assert "@SECONDS" in error and "RFC 3339" in error
+    assert "2020-01-01" in cli.error("read", address(stream), "--until", 2020, status=2)

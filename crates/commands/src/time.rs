@@ -2,6 +2,7 @@
 //!
 //! A text with two likely meanings is refused, because a misread time silently selects other records.
 
+use std::ops::Range;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use api::units::{InvalidDuration, parse_duration};
@@ -25,6 +26,17 @@ pub enum InvalidTime {
          For a date, write RFC 3339, such as 2030-01-31 or 2030-01-31T12:00:00Z"
     )]
     AmbiguousNumber,
+    /// The text is a number that could be a year.
+    #[error(
+        "this number is ambiguous, because it could be a year or Unix milliseconds. For the start of that year, write \
+         {year}-01-01. For milliseconds, write @{}.{:03}",
+        .year / 1000,
+        .year % 1000
+    )]
+    AmbiguousYear {
+        /// The number.
+        year: u64,
+    },
     /// The text has a time of day without a zone, and the local zone is not UTC.
     #[error(
         "a time of day without a zone is ambiguous. Add `Z` for UTC or `{local_offset}` for local time, as in RFC \
@@ -52,6 +64,7 @@ pub fn parse_absolute_time(text: &str) -> Result<u64, InvalidTime> {
 pub(crate) fn parse_time(text: &str) -> Result<u64, InvalidTime> {
     let text = text.trim();
     match text.parse() {
+        Ok(year) if YEARS.contains(&year) => Err(InvalidTime::AmbiguousYear { year }),
         Ok(unix_ms) if !has_another_meaning(text) => Ok(unix_ms),
         Ok(_) | Err(_) => parse_relative_to_now(text, Duration::saturating_sub),
     }
@@ -94,7 +107,7 @@ fn parse_in_zone(text: &str, local: &TimeZone) -> Result<u64, InvalidTime> {
 /// Returns true if a whole number looks like Unix seconds from 1973 to 2286, or like `YYYYMMDD[hhmm[ss]]`.
 fn has_another_meaning(number: &str) -> bool {
     let date = number.get(..8).and_then(|digits| digits.parse::<Date>().ok());
-    let has_date = date.is_some_and(|date| (1970..2100).contains(&date.year()));
+    let has_date = date.is_some_and(|date| YEARS.contains(&date.year().unsigned_abs().into()));
     matches!(number.len(), 9 | 10) || (has_date && matches!(number.len(), 8 | 12 | 14))
 }
 
@@ -111,6 +124,9 @@ fn is_number(text: &str) -> bool {
 fn to_unix_ms(since_epoch: Duration) -> Result<u64, InvalidTime> {
     since_epoch.as_millis().try_into().map_err(|_| InvalidTime::OutOfRange)
 }
+
+/// The years for which a number may be meant as a date.
+const YEARS: Range<u64> = 1970..2100;
 
 #[cfg(test)]
 mod tests {
@@ -155,13 +171,20 @@ mod tests {
 
     #[test]
     fn a_number_is_milliseconds_unless_it_looks_like_seconds_or_a_date() {
-        for unix_ms in [0, 1500, 86_400_000, NEW_YEAR_MS, u64::MAX] {
+        for unix_ms in [0, 1500, 1969, 2100, 86_400_000, NEW_YEAR_MS, u64::MAX] {
             assert_eq!(parse_time(&unix_ms.to_string()), Ok(unix_ms));
         }
         for text in ["1798761600", "1798761600.5", "20270101", "202701011200", "20270101120000"] {
             assert_eq!(parse_time(text), Err(InvalidTime::AmbiguousNumber), "{text}");
         }
         assert_eq!(parse_future_time("3600"), Err(InvalidTime::AmbiguousNumber));
+    }
+
+    #[test]
+    fn a_year_is_refused_with_the_spellings_of_both_meanings() {
+        let message = parse_time("2027").expect_err("ambiguous").to_string();
+        assert!(message.contains("2027-01-01") && message.ends_with("@2.027"), "{message}");
+        assert_eq!(parse_time("@2.027"), Ok(2027));
     }
 
     #[test]
