@@ -33,7 +33,6 @@ type pendingAppend struct {
 
 func (s *Stream) newAppend(request encodedAppend) pendingAppend {
 	retries := s.route.client.newRetrier(attemptTimeoutMin)
-	retries.leavesSuspects = true
 	return pendingAppend{stream: s, request: request, route: s.route, retries: *retries}
 }
 
@@ -54,15 +53,27 @@ func (p *pendingAppend) run(ctx context.Context) (Ack, *Error) {
 		if mayRelocate && failure.suggestsStaleCache() && p.relocations < relocationsMax {
 			p.known = nil
 			p.relocations++
+		} else if failure.Code == errWriterForgotten && p.canDropWriter() {
+			p.request.rest.Writer = nil
 		} else if failure.cause == errQueueExpired || !p.retries.backOff(ctx, failure) {
 			return Ack{}, finalError(ctx, failure, p.mayBeStored)
 		}
 	}
 }
 
+// canDropWriter reports whether the batch's key alone can make its next attempts idempotent.
+func (p *pendingAppend) canDropWriter() bool {
+	return p.request.rest.IdempotencyKey != "" && p.request.rest.Writer != nil
+}
+
 func (p *pendingAppend) attempt(ctx context.Context) (Ack, *Error) {
 	if ctx.Err() != nil {
 		return Ack{}, p.route.waitError(ctx, true, "the start of an attempt at")
+	}
+	if p.request.rest.IdempotencyKey != "" || p.request.rest.Epoch != 0 {
+		if failure := p.route.client.features.require(ctx, p.route, &p.retries); failure != nil {
+			return Ack{}, failure
+		}
 	}
 	current, failure := p.stream.route.secrets(ctx)
 	if failure != nil {
@@ -172,5 +183,5 @@ func (p *pendingAppend) sendAlone(ctx context.Context, current secrets) (Ack, *E
 	response := &millracepb.AppendResponse{}
 	method := millracepb.RecordService_Append_FullMethodName
 	failure = a.invoke(p.retries.attemptTimeout(), method, &request, response)
-	return Ack{newPosition(response.Start), newPosition(response.End), newPosition(response.Tail)}, failure
+	return newAck(response), failure
 }

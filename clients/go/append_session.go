@@ -146,7 +146,7 @@ func (s *appendSession) nextRequest() (request *encodedAppend, isLeaving bool) {
 	}
 	next.writer.Unacknowledged = uint32(s.inFlight)
 	rest := &millracepb.AppendRequest{
-		Writer: next.writer, MatchSeqNum: next.matchSeqNum, FencingToken: s.options.FencingToken,
+		Writer: next.writer, MatchSeqNum: next.matchSeqNum, FencingToken: s.options.FencingToken, Epoch: s.options.Epoch,
 	}
 	if s.hasSent {
 		s.observeBatch()

@@ -211,6 +211,12 @@ func (a *attempt) recordProgress(retries *retrier) {
 	retries.recordProgress()
 }
 
+// stay keeps the attempt at its node, even if a monitor suspects that. It returns false if the attempt has ended.
+func (a *attempt) stay() bool {
+	a.conn.watchers.remove(a)
+	return a.ctx.Err() == nil
+}
+
 // recordLeader records the leader that a response names, which is empty if the path's node is the leader.
 func (p path) recordLeader(address string) {
 	// A configured endpoint is not recorded, because it may be a load balancer.

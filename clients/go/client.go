@@ -58,9 +58,9 @@ type Config struct {
 	// RetryTime is the time for which a call or session is retried without progress. The default is 30 seconds. A
 	// negative value disables retries.
 	RetryTime time.Duration
-	// SilenceTime is the time within which appends, reads and members leave a node that has stopped responding, if
-	// another node responds. A connection that is in use is checked twice in that time. The default is one second, and
-	// the minimum is 200 ms.
+	// SilenceTime is the time within which calls leave a node that has stopped responding, if another node responds.
+	// Only an unnamed subscription stays, because it cannot resume. A connection that is in use is checked twice in
+	// that time. The default is one second, and the minimum is 200 ms.
 	SilenceTime time.Duration
 	// Logger receives a warning while retries last longer than an election, and a debug record for each other retry.
 	// The default is [slog.Default].
@@ -92,6 +92,7 @@ type Client struct {
 	streams       streamCache
 	admission     *admission
 	producers     producerSet
+	features      featureGate
 	isDiscovering atomic.Bool
 }
 
@@ -161,7 +162,8 @@ func (c *Client) EnsureBasin(ctx context.Context, basin string) error {
 // size limit or a weaker storage class than config names. That comparison needs get-basin-config.
 func (c *Client) EnsureBasinWith(ctx context.Context, basin string, config *millracepb.BasinConfig) error {
 	request := &millracepb.CreateBasinRequest{Basin: basin, Config: config}
-	_, err := millracepb.NewBasinServiceClient(c.route).CreateBasin(ctx, request)
+	err := c.route.repeat(ctx, millracepb.BasinService_CreateBasin_FullMethodName, request,
+		&millracepb.CreateBasinResponse{})
 	if err == nil {
 		return nil
 	}

@@ -76,7 +76,6 @@ func (s *Subscription) send(ctx context.Context, request *millracepb.CommitReque
 	request.Consumer = s.request.GetConsumer()
 	client := s.route.client
 	retries := client.newRetrier(attemptTimeoutMin)
-	retries.leavesSuspects = true
 	retries.limit = min(retries.limit, retryTime)
 	// The server has applied a commit that fails with this code.
 	retries.finalCode = errSessionExpired

@@ -42,12 +42,14 @@ func (c *Client) startDiscovery() {
 func (c *Client) refreshNodes() bool {
 	once := c.newRetrier(discoveryTimeout)
 	once.limit = 0
+	once.staysAtSuspects = true
 	request := &millracepb.PingRequest{ListNodes: true}
 	var response millracepb.PingResponse
 	if err := c.route.call(c.ctx, once, millracepb.RecordService_Ping_FullMethodName, request, &response); err != nil {
 		c.config.Logger.Debug("cannot list the nodes", "error", err.Error())
 		return true
 	}
+	c.features.record(&response)
 	if response.ClusterId == "" {
 		return false
 	}

@@ -16,10 +16,11 @@ const (
 	resultLocationField = 3
 	resultErrorField    = 4
 
-	ackStartField = 1
-	ackEndField   = 2
-	ackTailField  = 3
-	ackHintField  = 17
+	ackStartField  = 1
+	ackEndField    = 2
+	ackTailField   = 3
+	ackHintField   = 17
+	ackRepeatField = 19
 
 	positionSeqNumField    = 1
 	positionTimestampField = 2
@@ -73,7 +74,7 @@ func (r *entryResult) decodeField(field protowire.Number, number uint64, value [
 	return nil
 }
 
-func (r *entryResult) decodeAckField(field protowire.Number, _ uint64, value []byte) error {
+func (r *entryResult) decodeAckField(field protowire.Number, number uint64, value []byte) error {
 	switch field {
 	case ackStartField:
 		return eachField(value, r.ack.Start.decodeField)
@@ -85,6 +86,8 @@ func (r *entryResult) decodeAckField(field protowire.Number, _ uint64, value []b
 		r.leader = string(value)
 	case ackHintField:
 		return eachField(value, r.hint.decodeField)
+	case ackRepeatField:
+		r.ack.IsRepeat = number != 0
 	}
 	return nil
 }

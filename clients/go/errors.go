@@ -44,6 +44,11 @@ const (
 	ErrFencingTokenMismatch Code = "fencing_token_mismatch"
 	// ErrSeqNumMismatch means that the stream's next sequence number is not the expected one.
 	ErrSeqNumMismatch Code = "seq_num_mismatch"
+	// ErrEpochMismatch means that the stream has a higher epoch, or for [Stream.ClearEpoch] another one. The error's
+	// Detail has it.
+	ErrEpochMismatch Code = "epoch_mismatch"
+	// ErrIdempotencyKeyConflict means that the stream has stored other records with this idempotency key.
+	ErrIdempotencyKeyConflict Code = "idempotency_key_conflict"
 	// ErrLeaseHeld means that another process holds the lease, or that an append lacks the lease's fencing token.
 	ErrLeaseHeld Code = "lease_held"
 	// ErrLeaseLost means that the lease has expired or has a new holder.
@@ -103,8 +108,8 @@ type Error struct {
 	NoEffect bool
 	// Retryable is true if the cause is temporary.
 	Retryable bool
-	// Detail has the state that caused the error, such as the stream's fencing token. It is nil if the server did not
-	// send the error, and its getters then return zero values.
+	// Detail has the state that caused the error, such as the stream's fencing token or epoch. It is nil if the server
+	// did not send the error, and its getters then return zero values.
 	Detail *millracepb.ErrorDetail
 
 	cause error
@@ -189,8 +194,11 @@ func (e *Error) afterAttempts(mayHaveEffect bool) *Error {
 // The server looks for a stored attempt before it checks the conditions. A delayed attempt can still succeed if the
 // stream has not reached the expected sequence number.
 func (e *Error) rulesOutEarlierAttempts(matchSeqNum *uint64) bool {
-	isPassed := e.Code == ErrSeqNumMismatch && matchSeqNum != nil && e.Detail.GetNextSeqNum() > *matchSeqNum
-	return isPassed || e.Code == ErrFencingTokenMismatch
+	switch e.Code {
+	case ErrFencingTokenMismatch, ErrEpochMismatch, ErrIdempotencyKeyConflict:
+		return true
+	}
+	return e.Code == ErrSeqNumMismatch && matchSeqNum != nil && e.Detail.GetNextSeqNum() > *matchSeqNum
 }
 
 // lacksResponse reports whether the attempt has ended without a response of the server.

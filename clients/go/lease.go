@@ -2,6 +2,7 @@ package millrace
 
 import (
 	"context"
+	"errors"
 	"math"
 	"time"
 
@@ -14,7 +15,7 @@ type LeaseOptions struct {
 	Holder string
 	// Duration is the time for which the lease lasts without renewal, from a second to an hour.
 	Duration time.Duration
-	// Wait is the time to wait if another process holds the lease, at most a minute.
+	// Wait is the time to wait if another process holds the lease. A standby can use any long time.
 	Wait time.Duration
 }
 
@@ -22,41 +23,46 @@ type LeaseOptions struct {
 //
 // Append with [Lease.Conditions]. The server then rejects the appends of a former holder, whatever its clock shows.
 type Lease struct {
-	stream   *Stream
-	token    string
-	duration time.Duration
-	ctx      context.Context
-	end      context.CancelCauseFunc
+	stream     *Stream
+	token      string
+	generation uint64
+	duration   time.Duration
+	ctx        context.Context
+	end        context.CancelCauseFunc
 }
 
 // AcquireLease acquires the stream's lease, or fails with [ErrLeaseHeld]. The context applies only to this call.
+//
+// The wait continues at another node if one fails or freezes. After [ErrOutcomeUnknown], the lease may stay held
+// without a holder until it expires.
 func (s *Stream) AcquireLease(ctx context.Context, options LeaseOptions) (*Lease, error) {
-	// This also teaches the client the nodes at which it can renew the lease after a failure. The next call reports a
+	acquisition := newAcquisition(s, options)
+	// This also teaches the client the nodes at which it can continue after a failure. The next call reports a
 	// permanent error itself, or creates the missing stream.
 	if _, err := s.locate(ctx, millracepb.Intent_INTENT_UNSPECIFIED); err != nil && err.Retryable {
 		return nil, err
 	}
-	sentAt := time.Now()
-	response, err := millracepb.NewLeaseServiceClient(s.route).AcquireLease(ctx, &millracepb.AcquireLeaseRequest{
-		Basin: s.basin, Stream: s.name, Holder: options.Holder,
-		DurationMs: uint64(max(options.Duration.Milliseconds(), 0)),
-		WaitMs:     uint64(max(options.Wait.Milliseconds(), 0)),
-	})
-	if err != nil {
-		return nil, err
+	if failure := acquisition.run(ctx); failure != nil {
+		return nil, failure
 	}
-	lease := &Lease{stream: s, token: response.Token, duration: options.Duration}
+	granted := &acquisition.response
+	lease := &Lease{stream: s, token: granted.Token, generation: granted.Lease.GetGeneration(), duration: options.Duration}
+	renewedAt := acquisition.sentAt
 	// After a long wait, the time at which the server granted the lease is unknown.
-	if time.Since(sentAt) > lease.duration/3 {
-		sentAt = time.Now()
-		if err := lease.renew(ctx, sentAt.Add(lease.duration)); err != nil {
+	if time.Since(renewedAt) > lease.duration/3 {
+		renewedAt = time.Now()
+		if err := lease.renew(ctx, renewedAt.Add(lease.duration)); err != nil {
 			return nil, err.(*Error).afterAttempts(true)
 		}
 	}
 	lease.ctx, lease.end = context.WithCancelCause(s.route.client.ctx)
-	go lease.keep(sentAt)
+	go lease.keep(renewedAt)
 	return lease, nil
 }
+
+// Generation returns a number that grows with each grant of the stream's lease. As the [Conditions.Epoch] of appends to
+// other streams, it makes each of them reject a former holder once this one has appended there.
+func (l *Lease) Generation() uint64 { return l.generation }
 
 // Token returns the lease's fencing token.
 func (l *Lease) Token() string { return l.token }
@@ -76,7 +82,12 @@ func (l *Lease) Context() context.Context { return l.ctx }
 func (l *Lease) Release(ctx context.Context) error {
 	l.end(nil)
 	request := &millracepb.ReleaseLeaseRequest{Basin: l.stream.basin, Stream: l.stream.name, Token: l.token}
-	_, err := millracepb.NewLeaseServiceClient(l.stream.route).ReleaseLease(ctx, request)
+	method := millracepb.LeaseService_ReleaseLease_FullMethodName
+	err := l.stream.route.repeat(ctx, method, request, &millracepb.ReleaseLeaseResponse{})
+	if errors.Is(err, ErrLeaseLost) && errors.Is(err, ErrOutcomeUnknown) {
+		// An attempt whose response was lost may have released it.
+		return nil
+	}
 	return err
 }
 

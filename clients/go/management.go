@@ -12,7 +12,7 @@ import (
 // changeOnce makes a call that names its object without a condition, so that a repeat could hit a newer object. It is
 // repeated only after an attempt without effect.
 //
-// Such a call cannot leave a frozen node. A Ping, which can, therefore first finds a node that responds.
+// At a frozen node, such a call ends with an unknown outcome. A Ping therefore first finds a node that responds.
 func (r *route) changeOnce(ctx context.Context, method string, request, response any) error {
 	_, err := millracepb.NewRecordServiceClient(r).Ping(ctx, &millracepb.PingRequest{})
 	if failure, ok := err.(*Error); ok && failure.Retryable {

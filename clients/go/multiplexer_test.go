@@ -136,12 +136,14 @@ func TestDecodedAcknowledgementAgreesWithTheGeneratedCode(t *testing.T) {
 		return &millracepb.Position{SeqNum: seqNum, Timestamp: 10 * seqNum}
 	}
 	hint := &millracepb.WorkerHint{Worker: 4, WorkersCount: 5}
-	ack := &millracepb.AppendResponse{Start: at(1), End: at(2), Tail: at(3), Leader: "a:1", WorkerHint: hint}
+	ack := &millracepb.AppendResponse{
+		Start: at(1), End: at(2), Tail: at(3), Leader: "a:1", WorkerHint: hint, IsRepeat: true,
+	}
 	result := &millracepb.AppendManyResult{Id: 6, Outcome: &millracepb.AppendManyResult_Ack{Ack: ack}}
 	data, err := proto.Marshal(&millracepb.AppendManyResponse{Results: []*millracepb.AppendManyResult{result}})
 	var results decodedResults
 	must(t, errors.Join(err, results.decode(data)))
-	want := Ack{Position{1, 10}, Position{2, 20}, Position{3, 30}}
+	want := Ack{Position{1, 10}, Position{2, 20}, Position{3, 30}, true}
 	expect(t, results, decodedResults{{id: 6, hasAck: true, ack: want, leader: "a:1", hint: worker{4, 5}}})
 	expect(t, results.decode(data[:len(data)-1]) != nil, true)
 }

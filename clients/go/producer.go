@@ -112,6 +112,9 @@ func (t Ticket) Wait(ctx context.Context) (uint64, error) {
 
 // NewProducer locates the stream and returns a producer, which must be closed. The context applies only to this call.
 func (s *Stream) NewProducer(ctx context.Context, options ProducerOptions) (*Producer, error) {
+	if failure := s.checkEpoch(ctx, options.Conditions); failure != nil {
+		return nil, failure
+	}
 	location, err := s.locate(ctx, millracepb.Intent_INTENT_APPEND)
 	if err != nil {
 		return nil, err
@@ -133,6 +136,14 @@ func (s *Stream) NewProducer(ctx context.Context, options ProducerOptions) (*Pro
 	}
 	go p.run(ctx)
 	return p, nil
+}
+
+// checkEpoch returns nil if the conditions have no epoch, or one that the server enforces.
+func (s *Stream) checkEpoch(ctx context.Context, conditions Conditions) *Error {
+	if failure := conditions.check(); failure != nil || conditions.Epoch == 0 {
+		return failure
+	}
+	return s.route.requireKeysLevel(ctx)
 }
 
 // Send copies a record into the buffer, and waits first while the buffer is full. If it fails, the record is not sent.
@@ -261,7 +272,6 @@ func (p *Producer) wakeSender() {
 // run opens one session after another, until the producer is closed or fails.
 func (p *Producer) run(ctx context.Context) {
 	retries := p.stream.route.client.newRetrier(attemptTimeoutMin)
-	retries.leavesSuspects = true
 	var failure *Error
 	for failure == nil && p.awaitBatch(ctx) {
 		if time.Since(p.tailSeenAt) > tailAgeMax {
@@ -367,6 +377,7 @@ func (p *Producer) newSafeRetry() *safeRetry {
 		requests = append(requests, encodedAppend{each.records, &millracepb.AppendRequest{
 			Basin: p.stream.basin, Stream: p.stream.name, StreamId: p.streamID,
 			Writer: each.writer, MatchSeqNum: each.matchSeqNum, FencingToken: p.options.FencingToken,
+			Epoch: p.options.Epoch,
 		}})
 	}
 	return newSafeRetry(p.stream, requests...)

@@ -73,7 +73,6 @@ func (s *Stream) Read(ctx context.Context, options ReadOptions) iter.Seq2[Record
 		}
 		r := &reader{route: s.route, request: s.readRequest(options, location), yield: yield}
 		r.retries = s.route.client.newRetrier(readSilenceMax)
-		r.retries.leavesSuspects = true
 		r.isEndless = options.Follow && options.Count == 0 && options.Until.IsZero()
 		for !r.isComplete {
 			failure := r.runSession(ctx)

@@ -74,4 +74,14 @@ type Ack struct {
 	Start, End Position
 	// Tail is the end of the stream, which is at or after End.
 	Tail Position
+	// IsRepeat is true if an earlier append with the same idempotency key has stored the batch. That may have been an
+	// attempt of the same call, whose response was lost.
+	IsRepeat bool
+}
+
+func newAck(response *millracepb.AppendResponse) Ack {
+	return Ack{
+		Start: newPosition(response.Start), End: newPosition(response.End), Tail: newPosition(response.Tail),
+		IsRepeat: response.IsRepeat,
+	}
 }

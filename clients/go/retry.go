@@ -32,9 +32,8 @@ type retrier struct {
 	baseTimeout time.Duration
 	// A code that is not retried, even if the server marks it as retryable.
 	finalCode Code
-	// True if an attempt ends when a monitor suspects its node. The suspicion may be false, so a repeat must have the
-	// same result.
-	leavesSuspects bool
+	// True if an attempt continues when a monitor suspects its node, because no caller waits for it.
+	staysAtSuspects bool
 
 	delay    time.Duration
 	failedAt time.Time
@@ -60,7 +59,7 @@ func (r *retrier) attemptTimeout() time.Duration {
 
 // mayLeave reports whether an attempt should end when its node is suspected.
 func (r *retrier) mayLeave() bool {
-	return r.leavesSuspects && r.config.RetryTime > 0 && r.failures.suspicions < suspicionsMax
+	return !r.staysAtSuspects && r.config.RetryTime > 0 && r.failures.suspicions < suspicionsMax
 }
 
 // recordProgress records a successful response, which restarts the time for retries.

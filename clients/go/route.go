@@ -49,8 +49,13 @@ func (r *route) pick() (picked *node, isLeader bool) {
 // Invoke makes a unary call, and retries it as far as that is safe.
 func (r *route) Invoke(ctx context.Context, method string, request, response any, options ...grpc.CallOption) error {
 	retries := r.client.newRetrier(baseTimeout(method, request))
-	retries.leavesSuspects = idempotencyLevel(method, request) == descriptorpb.MethodOptions_NO_SIDE_EFFECTS
 	return r.call(ctx, retries, method, request, response, options...)
+}
+
+// repeat makes a call that is not idempotent, but whose caller handles the error that a second execution causes.
+func (r *route) repeat(ctx context.Context, method string, request, response any) error {
+	retries := r.client.newRetrier(attemptTimeoutMin)
+	return r.callAs(ctx, descriptorpb.MethodOptions_IDEMPOTENT, retries, method, request, response)
 }
 
 // call is like Invoke, with other limits for the attempts.
@@ -152,6 +157,9 @@ func finalError(ctx context.Context, last *Error, mayHaveEffect bool) *Error {
 // idempotencyLevel returns the level that the API's definition declares for a method path.
 func idempotencyLevel(method string, request any) descriptorpb.MethodOptions_IdempotencyLevel {
 	if request, ok := request.(*millracepb.AppendRequest); ok && request.Writer != nil {
+		return descriptorpb.MethodOptions_IDEMPOTENT
+	}
+	if request, ok := request.(*millracepb.AcquireLeaseRequest); ok && request.AttemptId != "" {
 		return descriptorpb.MethodOptions_IDEMPOTENT
 	}
 	name := protoreflect.FullName(strings.ReplaceAll(strings.TrimPrefix(method, "/"), "/", "."))

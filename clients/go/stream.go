@@ -1,16 +1,25 @@
 package millrace
 
 import (
+	"cmp"
 	"context"
 	"math"
 	"math/rand/v2"
 	"slices"
 	"strconv"
 	"sync/atomic"
+	"unicode/utf8"
 
 	"google.golang.org/protobuf/proto"
 
 	"millrace.example/clients/go/millracepb"
+)
+
+const (
+	// MaxIdempotencyKeyBytes is the maximum length of the key of [Stream.AppendOnce].
+	MaxIdempotencyKeyBytes = 128
+	// Every epoch is exact as a number in JSON.
+	epochMax = 1<<53 - 1
 )
 
 // A Stream is a handle to the stream with one name. It is safe for concurrent use.
@@ -39,6 +48,18 @@ type Conditions struct {
 	MatchSeqNum *uint64
 	// FencingToken, if set, is the token that the stream must have.
 	FencingToken *string
+	// Epoch, unless it is 0, must be at least the highest epoch that the stream has stored. The stream then rejects
+	// lower epochs, and records without one. It is less than 2^53, and usually a [Lease.Generation].
+	//
+	// Raising a stream's epoch needs the permission fence.
+	Epoch uint64
+}
+
+func (c Conditions) check() *Error {
+	if c.Epoch > epochMax {
+		return localError(ErrInvalid, "the epoch is %d, but must be less than 2^53", c.Epoch)
+	}
+	return nil
 }
 
 // clone returns conditions that stay the same when the caller changes its variables.
@@ -75,7 +96,8 @@ func (s *Stream) Ensure(ctx context.Context) error {
 // class than config names. That comparison needs get-stream-config, and for a class also check-tail.
 func (s *Stream) EnsureWith(ctx context.Context, config *millracepb.StreamConfig) error {
 	request := &millracepb.CreateStreamRequest{Basin: s.basin, Stream: s.name, Config: config}
-	_, err := millracepb.NewStreamServiceClient(s.route).CreateStream(ctx, request)
+	err := s.route.repeat(ctx, millracepb.StreamService_CreateStream_FullMethodName, request,
+		&millracepb.CreateStreamResponse{})
 	if err == nil {
 		return nil
 	}
@@ -118,15 +140,40 @@ func (s *Stream) Append(ctx context.Context, records ...Record) (Ack, error) {
 	return s.AppendIf(ctx, Conditions{}, records...)
 }
 
-// AppendIf is like [Stream.Append], but fails with [ErrSeqNumMismatch] or [ErrFencingTokenMismatch] if a condition does
-// not hold.
+// AppendIf is like [Stream.Append], but fails with [ErrSeqNumMismatch], [ErrFencingTokenMismatch] or
+// [ErrEpochMismatch] if a condition does not hold.
 func (s *Stream) AppendIf(ctx context.Context, conditions Conditions, records ...Record) (Ack, error) {
-	if failure := checkBatch(records); failure != nil {
+	return s.append(ctx, "", conditions, records)
+}
+
+// AppendOnce is like [Stream.Append], but any process may repeat it with the same idempotency key, such as the ID of an
+// order. The key has 1 to 128 bytes of UTF-8.
+//
+// Within the server's idempotency window, by default five minutes, the stream stores one batch for each key. A repeat
+// returns the original positions with [Ack.IsRepeat]. The same key with other records fails with
+// [ErrIdempotencyKeyConflict]. A rejected append does not use up its key.
+//
+// Keys and epochs fail with [ErrInvalid] until an upgrade from version 0.8.0 is finalized.
+func (s *Stream) AppendOnce(ctx context.Context, key string, records ...Record) (Ack, error) {
+	return s.AppendOnceIf(ctx, key, Conditions{}, records...)
+}
+
+// AppendOnceIf is like [Stream.AppendOnce], with conditions. A repeat succeeds even if they no longer hold.
+func (s *Stream) AppendOnceIf(ctx context.Context, key string, conditions Conditions, records ...Record) (Ack, error) {
+	if key == "" || len(key) > MaxIdempotencyKeyBytes || !utf8.ValidString(key) {
+		return Ack{}, localError(ErrInvalid, "the idempotency key must have 1 to 128 bytes of valid UTF-8")
+	}
+	return s.append(ctx, key, conditions, records)
+}
+
+func (s *Stream) append(ctx context.Context, key string, conditions Conditions, records []Record) (Ack, error) {
+	if failure := cmp.Or(checkBatch(records), conditions.check()); failure != nil {
 		return Ack{}, failure
 	}
 	conditions = conditions.clone()
 	request := encodedAppend{records: encodeBatch(records), rest: &millracepb.AppendRequest{
 		Basin: s.basin, Stream: s.name, MatchSeqNum: conditions.MatchSeqNum, FencingToken: conditions.FencingToken,
+		IdempotencyKey: key, Epoch: conditions.Epoch,
 	}}
 	defer request.records.release()
 	pending := s.newAppend(request)

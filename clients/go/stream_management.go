@@ -84,6 +84,18 @@ func isTrim(record Record) bool {
 	return len(record.Headers) == 1 && len(record.Headers[0].Name) == 0 && string(record.Headers[0].Value) == "trim"
 }
 
+// ClearEpoch makes the stream forget its epoch, so that it accepts appends with any epoch or none. It fails with
+// [ErrEpochMismatch] if the stream has another epoch, and does nothing if it has none. It needs the permission fence.
+//
+// An attempt with an unknown outcome is not repeated, because a writer may have set the epoch again.
+func (s *Stream) ClearEpoch(ctx context.Context, epoch uint64) error {
+	if failure := s.route.requireKeysLevel(ctx); failure != nil {
+		return failure
+	}
+	return s.route.changeOnce(ctx, millracepb.LeaseService_ClearEpoch_FullMethodName,
+		&millracepb.ClearEpochRequest{Basin: s.basin, Stream: s.name, Epoch: epoch}, &millracepb.ClearEpochResponse{})
+}
+
 // Delete starts deleting the stream. Its name stays in use until that is complete.
 //
 // An attempt with an unknown outcome is not repeated, because it could delete a newer stream of this name.

@@ -144,7 +144,6 @@ func (c *Client) newSubscription(request *millracepb.SubscribeRequest, options S
 		retries: c.newRetrier(subscriptionSilenceMax),
 		member:  newMember(int(max(request.Concurrency, 1))), cancelSession: func() {},
 	}
-	s.retries.leavesSuspects = s.isNamed()
 	s.failsOnGap = !s.isNamed() && !options.AcceptGaps
 	s.ctx, s.end = context.WithCancelCause(c.ctx)
 	s.canReceive.set(true)
@@ -247,6 +246,9 @@ func (s *Subscription) runSession(memberID string) *Error {
 		a.watchdog.stop()
 		a.recordProgress(s.retries)
 		if isFirst {
+			if !s.isNamed() && !a.stay() {
+				return a.failed(context.Cause(a.ctx), false)
+			}
 			s.startSession(response.GetHeartbeat(), cancel)
 		}
 		if event, ok := newEvent(response); ok {
