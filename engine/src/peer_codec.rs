@@ -26,8 +26,8 @@ use model::lease::{LeaseDuration, LeaseHolder};
 use model::lost_found::FormerName;
 use model::network_policy::PolicyRef;
 use model::{
-    AccessToken, BasinId, BasinInfo, BasinName, Epoch, Failure, FeatureLevel, FencingToken, GroupId, Halt, Holder, LeaseInfo,
-    NamePrefix, NodeId, Position, Rejected, RetentionPolicy, StreamConfig, StreamId, StreamInfo, StreamName,
+    AccessToken, BasinId, BasinInfo, BasinName, Epoch, Failure, FeatureLevel, FencingToken, GroupId, Halt, Holder,
+    LeaseInfo, NamePrefix, NodeId, Position, Rejected, RetentionPolicy, StreamConfig, StreamId, StreamInfo, StreamName,
     TimestampingMode, TokenId, Unavailable,
 };
 use registry::{PartitionAction, SettingRevisions, StreamChange};
@@ -36,12 +36,12 @@ use tiering::recovery_point::SavedGroup;
 
 pub use self::delta::DeltaCodec;
 use crate::event::{
-    Abandonment, BackupMessage, Cancellation, ClassRequest, CompactionRequest, Follow, FollowerRead,
-    GroupEnvelope, GroupMessage, GroupQuery, LastAdministrator, LeaderId, LeadershipCommand, LeaseRequest, Losses,
-    MarkLost, Op, Origin, PeerMessage, Produce, ProducersAction, ProducersRequest, Provision, Read, ReadBatch,
-    ReadStart, ReplicaLag, ReplicaMessage, Reply, RestoreAction, RestoreProgress, RestoreRequest, ScanResult,
-    SessionId, ShardHeartbeat, StoredRange, StreamLayout, StreamSpec, StreamStatus, Target, UsageScope, Watch,
-    WatchMode, WatchedStream, WholeFrames,
+    Abandonment, BackupMessage, Cancellation, ClassRequest, CompactionRequest, Follow, FollowerRead, GroupEnvelope,
+    GroupMessage, GroupQuery, LastAdministrator, LeaderId, LeadershipCommand, LeaseRequest, Losses, MarkLost, Op,
+    Origin, PeerMessage, Produce, ProducersAction, ProducersRequest, Provision, Read, ReadBatch, ReadStart, ReplicaLag,
+    ReplicaMessage, Reply, RestoreAction, RestoreProgress, RestoreRequest, ScanResult, SessionId, ShardHeartbeat,
+    StoredRange, StreamLayout, StreamSpec, StreamStatus, Target, UsageScope, Watch, WatchMode, WatchedStream,
+    WholeFrames,
 };
 use crate::format::codec::{Malformed, Reader, Writer};
 use crate::format::peer::SnapshotMessage;
@@ -374,6 +374,8 @@ choices!(LeaseRequest {
     2 Renew { token, duration };
     3 Release { token };
     4 Inspect;
+    5 Attempt { holder, duration, token };
+    6 Abandon { token };
 });
 choices!(UsageScope { 1 BasinsAfter(basin); 2 Basin(basin); 3 Stream(target); });
 choices!(LastAdministrator { 1 Protected; 2 Revocable; });
@@ -400,6 +402,7 @@ choices!(Reply {
     11 Lease(lease);
     12 LeaseHeld(lease);
     13 LeaseLost;
+    213 LeaseAcquired(lease, token);
     14 Done;
     190 TokensRevoked(ids);
     15 Applied(index);

@@ -165,6 +165,7 @@ fn ops() -> Vec<Op> {
         Op::producers(target(), TopicId(4), ProducersAction::Describe),
         Op::producers(target(), TopicId(4), ProducersAction::CommitInDoubt { producer_id: 7, first_offset: 8 }),
         Op::Lease { target: target(), request: LeaseRequest::Inspect },
+        Op::Lease { target: target(), request: LeaseRequest::Abandon { token: fence() } },
         Op::Lease {
             target: target(),
             request: LeaseRequest::Acquire {
@@ -356,6 +357,7 @@ fn replies() -> Vec<Reply> {
         Reply::StorageUsage(vec![(BasinId(4), 5)]),
         Reply::Basin(basin_info, Provision::Noop),
         Reply::Lease(Some(lease.clone())),
+        Reply::LeaseAcquired(lease.clone(), FencingToken::empty()),
         Reply::LeaseHeld(lease),
         Reply::LeaseLost,
         Reply::Done,

@@ -33,6 +33,10 @@ pub enum Feature {
     PieceKindChecksums,
     /// The log records the expiry of a lease. Until then, the stream refuses records without a fencing token.
     ExclusiveLeases,
+    /// A request can identify its attempt to acquire a lease, and the reply has the token.
+    LeaseAttempts,
+    /// The generation of a lease is above the leader's clock, in microseconds.
+    LastingGenerations,
     /// A new encrypted stream stores a check value of its first key, unless its basin allows several keys.
     KeyChecks,
     /// An access token stores its issuers, and one operation removes a token with those that it has issued.
@@ -116,7 +120,7 @@ impl FeatureLevel {
 
 impl Feature {
     /// All features above [`FeatureLevel::BASE`].
-    pub const ALL: [Self; 23] = [
+    pub const ALL: [Self; 25] = [
         Self::SkipTimes,
         Self::UploadPositions,
         Self::CatalogDeltas,
@@ -124,6 +128,8 @@ impl Feature {
         Self::LocalErasure,
         Self::PieceKindChecksums,
         Self::ExclusiveLeases,
+        Self::LeaseAttempts,
+        Self::LastingGenerations,
         Self::KeyChecks,
         Self::TokenIssuers,
         Self::RetentionForEver,
@@ -151,6 +157,8 @@ impl Feature {
             }
             Self::PieceKindChecksums
             | Self::ExclusiveLeases
+            | Self::LeaseAttempts
+            | Self::LastingGenerations
             | Self::KeyChecks
             | Self::SecondCopies
             | Self::TokenIssuers
@@ -193,6 +201,8 @@ impl Feature {
             }
             Self::LostAndFound => "the basin millrace-lost-found, for streams that a restore has left without a name",
             Self::ExclusiveLeases => "the refusal of appends without a fencing token while a lease is held",
+            Self::LeaseAttempts => "the field attempt_id, with which a client can repeat the acquisition of a lease",
+            Self::LastingGenerations => "lease generations that also rise when a stream is deleted and created again",
             Self::KeyChecks => "the check that a new encrypted stream has one key, with its option allow_multiple_keys",
             Self::SecondCopies => "second copies of the files that identify a node, from which a start repairs them",
             Self::ReplacedRecords => "a recovery after which the deleted keys of compacted streams stay deleted",

@@ -11,6 +11,8 @@ use crate::event::{LeaseRequest, Op, Reply, Target};
 pub enum Acquisition {
     /// The caller has this lease now.
     Acquired(LeaseInfo),
+    /// The attempt has this lease and token, from this call or an earlier one.
+    Attempted(LeaseInfo, FencingToken),
     /// Another client holds this lease.
     Held(LeaseInfo),
 }
@@ -26,19 +28,35 @@ pub struct AcquireLease {
     pub duration: LeaseDuration,
     /// A fresh fencing token for the lease.
     pub token: FencingToken,
+    /// True if the token identifies an attempt. See [`LeaseRequest::Attempt`].
+    pub is_attempt: bool,
+}
+
+impl AcquireLease {
+    /// Returns the call that reverts this one, if its client has left.
+    #[must_use]
+    pub fn reversal(&self) -> ReleaseLease {
+        ReleaseLease { target: self.target.clone(), token: self.token.clone(), is_abandoned_attempt: self.is_attempt }
+    }
 }
 
 impl Call for AcquireLease {
     type Output = Acquisition;
 
     fn into_op(self) -> Op {
-        let Self { target, holder, duration, token } = self;
-        Op::Lease { target, request: LeaseRequest::Acquire { holder, duration, token } }
+        let Self { target, holder, duration, token, is_attempt } = self;
+        let request = if is_attempt {
+            LeaseRequest::Attempt { holder, duration, token }
+        } else {
+            LeaseRequest::Acquire { holder, duration, token }
+        };
+        Op::Lease { target, request }
     }
 
     fn from_reply(reply: Reply) -> Result<Self::Output, Box<Reply>> {
         match reply {
             Reply::Lease(Some(lease)) => Ok(Acquisition::Acquired(lease)),
+            Reply::LeaseAcquired(lease, token) => Ok(Acquisition::Attempted(lease, token)),
             Reply::LeaseHeld(lease) => Ok(Acquisition::Held(lease)),
             other => Err(other.into()),
         }
@@ -80,14 +98,18 @@ pub struct ReleaseLease {
     pub target: Target,
     /// The lease's fencing token.
     pub token: FencingToken,
+    /// True if the lease must stay once a repeat has returned it. See [`LeaseRequest::Abandon`].
+    pub is_abandoned_attempt: bool,
 }
 
 impl Call for ReleaseLease {
     type Output = bool;
 
     fn into_op(self) -> Op {
-        let Self { target, token } = self;
-        Op::Lease { target, request: LeaseRequest::Release { token } }
+        let Self { target, token, is_abandoned_attempt } = self;
+        let request =
+            if is_abandoned_attempt { LeaseRequest::Abandon { token } } else { LeaseRequest::Release { token } };
+        Op::Lease { target, request }
     }
 
     fn from_reply(reply: Reply) -> Result<Self::Output, Box<Reply>> {

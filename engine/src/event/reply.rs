@@ -7,7 +7,7 @@ use coordinators::CoordinatorResponse;
 use coordinators::producers::{AbortedList, ProducerStatus};
 use model::claim::CreateToken;
 use model::config::{BasinConfig, Cipher, MeteredClass, ResolvedStreamConfig, StreamCipher};
-use model::{BasinId, BasinInfo, Failure, GroupId, LeaseInfo, NodeId, Position, StreamId, StreamInfo};
+use model::{BasinId, BasinInfo, Failure, FencingToken, GroupId, LeaseInfo, NodeId, Position, StreamId, StreamInfo};
 use replication::control::ClusterResponse;
 use tiering::recovery_point::{RecoveryPoint, SavedGroup};
 
@@ -67,6 +67,8 @@ pub enum Reply {
     Basin(BasinInfo, Provision),
     /// The current lease, if there is one.
     Lease(Option<LeaseInfo>),
+    /// The attempt holds this lease, with this token.
+    LeaseAcquired(LeaseInfo, FencingToken),
     /// Another client holds the lease.
     LeaseHeld(LeaseInfo),
     /// The token does not belong to an active lease. The lease expired, was released or was taken over, or another

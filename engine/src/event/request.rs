@@ -772,6 +772,22 @@ pub enum LeaseRequest {
     },
     /// Returns the current lease in `Reply::Lease`.
     Inspect,
+    /// Acquires the lease unless it is held, or renews it if the same attempt holds it. Replies with
+    /// `Reply::LeaseAcquired` or `Reply::LeaseHeld`. It needs `Feature::LeaseAttempts`.
+    Attempt {
+        /// The prospective holder.
+        holder: LeaseHolder,
+        /// The time for which a new lease lasts without renewal.
+        duration: LeaseDuration,
+        /// A fresh token for a new lease. Its text before `ATTEMPT_END` identifies the holder and the attempt.
+        token: FencingToken,
+    },
+    /// Releases the lease of an `Attempt` whose client has left, unless another request may have returned its token.
+    /// Replies like `Release`.
+    Abandon {
+        /// The token of that request.
+        token: FencingToken,
+    },
 }
 
 /// The scope of a storage usage query.

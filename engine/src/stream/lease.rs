@@ -10,12 +10,15 @@
 //! Log entries record only the duration. The deadline is known only to the leader that granted or renewed the lease
 //! (`LeaseDeadlines`). After a leader change or a restart, the full duration starts again. From feature level 5, the
 //! leader therefore logs the expiry, and only then accepts records without a token (`shard::groups::leases`).
+//!
+//! A generation must outlive its stream, whose name can return in another group, so it comes from the wall clock. Like
+//! a hybrid logical clock, it does not follow that clock backwards (Kulkarni et al., "Logical Physical Clocks", 2014).
 
 use std::collections::BTreeMap;
 
-use model::StreamId;
 use model::lease::{LeaseDuration, LeaseHolder};
 use model::planted_bugs::planted;
+use model::{FencingToken, StreamId};
 
 use crate::event::LeaseInfo;
 use crate::format::codec::{Malformed, Reader, Writer};
@@ -32,7 +35,7 @@ pub struct LeaseGrant {
 /// The lease state of a stream that has had a lease. Other streams do not allocate it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Lease {
-    /// The generation of the latest grant. See [`Lease::next_generation`].
+    /// The generation of the latest grant. See [`GenerationFloor`].
     pub generation: u64,
     /// The current grant, unless it was ended explicitly. It may have expired.
     pub held: Option<LeaseGrant>,
@@ -40,28 +43,63 @@ pub struct Lease {
     pub has_expired: bool,
 }
 
+/// The number that the generation of a new grant must exceed, whether or not its stream has had a lease.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct GenerationFloor(pub(crate) u64);
+
+impl GenerationFloor {
+    /// Returns the floor at a time in Unix milliseconds. It is that time in microseconds.
+    pub(crate) fn at(wall_ms: u64) -> Self {
+        Self(wall_ms.saturating_mul(1000).min(CLOCK_US_MAX))
+    }
+
+    /// Raises the floor to the generation of a lease.
+    pub(crate) fn raise(&mut self, lease: Option<&Lease>) {
+        self.0 = self.0.max(lease.map_or(0, |lease| lease.generation));
+    }
+}
+
 /// The deadlines of the leases that this leader has granted or renewed, on the clock of `Now::mono_us`.
 #[derive(Debug)]
 pub(crate) struct LeaseDeadlines {
-    /// The generation and deadline of each lease.
-    deadlines: BTreeMap<StreamId, (u64, u64)>,
+    deadlines: BTreeMap<StreamId, Deadline>,
+    /// Covers the grants of this leader, including the pending ones.
+    pub(crate) floor: GenerationFloor,
     /// Time at which this node became the leader. All other leases are measured from it.
     since_us: u64,
 }
 
+#[derive(Debug, Clone, Copy)]
+struct Deadline {
+    generation: u64,
+    at_us: u64,
+    /// True from the grant until the first renewal or repeat. Meanwhile, only one request has the token.
+    is_first: bool,
+}
+
 impl LeaseDeadlines {
     pub(crate) const fn new(since_us: u64) -> Self {
-        Self { deadlines: BTreeMap::new(), since_us }
+        Self { deadlines: BTreeMap::new(), floor: GenerationFloor(0), since_us }
     }
 
     /// Records that a lease was granted or renewed at `now_us`.
     pub(crate) fn put(&mut self, id: StreamId, generation: u64, duration: LeaseDuration, now_us: u64) {
-        let deadline = (generation, now_us + us(duration));
+        let deadline = Deadline { generation, at_us: now_us + us(duration), is_first: false };
         self.deadlines.insert(
             id,
             planted!(deadline, LeaseNotExtended =>
-            self.deadlines.get(&id).copied().filter(|old| old.0 == generation).unwrap_or(deadline)),
+            self.deadlines.get(&id).copied().filter(|old| old.generation == generation).unwrap_or(deadline)),
         );
+    }
+
+    /// Records that the latest deadline of a lease is that of its grant.
+    pub(crate) fn mark_as_first(&mut self, id: StreamId) {
+        self.deadlines.entry(id).and_modify(|deadline| deadline.is_first = true);
+    }
+
+    /// Returns true if this leader has granted the lease, and no request has renewed or repeated that grant.
+    pub(crate) fn is_first(&self, id: StreamId) -> bool {
+        self.deadlines.get(&id).is_some_and(|deadline| deadline.is_first)
     }
 
     /// Forgets a lease that has expired, or whose stream is deleted.
@@ -73,9 +111,9 @@ impl LeaseDeadlines {
     pub(crate) fn active_lease(&self, id: StreamId, lease: &Lease, now_us: u64) -> Option<LeaseInfo> {
         let held = lease.held.as_ref().filter(|_| !lease.has_expired)?;
         let restarted_duration_us = us(held.duration) + planted!(GRACE_US, LeaseWithoutGrace => 0);
-        let known = self.deadlines.get(&id).filter(|end| end.0 == lease.generation);
+        let known = self.deadlines.get(&id).filter(|end| end.generation == lease.generation);
         let restarted_deadline_us = self.since_us + planted!(restarted_duration_us, LeaseExpiresOnRestart => 0);
-        let deadline_us = known.map_or(restarted_deadline_us, |end| end.1);
+        let deadline_us = known.map_or(restarted_deadline_us, |end| end.at_us);
         let left_us = planted!(deadline_us.checked_sub(now_us).filter(|left| *left > 0)?, LeaseNeverExpires =>
             deadline_us.saturating_sub(now_us).max(1));
         Some(LeaseInfo {
@@ -105,12 +143,10 @@ impl Lease {
         self.held.is_some() && !self.has_expired
     }
 
-    /// Returns the generation of a grant whose fence record gets the sequence number `fence_seq_num`.
-    ///
-    /// It is above that number, so it inherits the skip of every rewind, and never repeats a lost generation.
-    #[must_use]
-    pub fn next_generation(previous: Option<&Self>, fence_seq_num: u64) -> u64 {
-        previous.map_or(0, |lease| lease.generation).max(fence_seq_num).saturating_add(1)
+    /// Returns the generation of the grant that follows `previous`.
+    pub(crate) fn next_generation(previous: Option<&Self>, mut floor: GenerationFloor) -> u64 {
+        floor.raise(previous);
+        floor.0.saturating_add(1)
     }
 
     /// Encodes the lease.
@@ -135,6 +171,12 @@ impl Lease {
     }
 }
 
+/// Returns true if two tokens belong to the same attempt, which is the text before their [`ATTEMPT_END`].
+pub(crate) fn is_same_attempt(first: &FencingToken, second: &FencingToken) -> bool {
+    let [first, second] = [first, second].map(|token| token.as_str().split_once(ATTEMPT_END).map(|parts| parts.0));
+    first.is_some() && first == second
+}
+
 /// Encodes a lease's holder and duration.
 pub(crate) fn put_lease_grant(w: &mut Writer, held: &LeaseGrant) {
     w.bytes(held.holder.as_str().as_bytes()).u32(held.duration.as_ms());
@@ -152,6 +194,11 @@ fn us(duration: LeaseDuration) -> u64 {
     u64::from(duration.as_ms()) * 1000
 }
 
+/// The character in a lease's token that follows the identity of its attempt. The rest of the token is random.
+pub const ATTEMPT_END: char = '.';
+/// The highest clock reading that counts, in the year 2247. It leaves room for 2^48 grants below 2^53, which is the
+/// limit of an epoch.
+const CLOCK_US_MAX: u64 = (1 << 53) - (1 << 48);
 /// Extra time for a lease that a new leader inherits. It allows for a holder's slow clock and for message delays.
 const GRACE_US: u64 = 1_000_000;
 /// The encoded state of a lease whose expiry is logged. The others are 0 without a grant, and 1 with one.

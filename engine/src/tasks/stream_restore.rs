@@ -17,7 +17,6 @@ use std::ops::Range;
 use bytes::Bytes;
 use coordinators::producers::AbortedRange;
 use model::kafka::BatchHeader;
-use model::lineage::SKIPPED_DEFAULT;
 use model::stored::{PayloadKind, StoredRecords};
 use model::{Position, StreamId};
 use records::{CorruptBatch, Retained, retain_kafka};
@@ -59,13 +58,12 @@ pub enum CopyError {
 
 /// Returns the lease of a restored copy of `row`. The copy has no fencing token, so no earlier holder can append.
 ///
-/// The original may have granted leases after the backup, so the generation jumps, by half of what a later rewind
-/// skips. If the copy `takes_name` of the original, the holder may believe that it still has the lease, and the next
-/// one must wait for its expiry.
+/// If the copy `takes_name` of the original, the holder may believe that it still has the lease, and the next one must
+/// wait for its expiry.
 #[must_use]
 pub fn restored_lease(row: &Stream, takes_name: bool) -> Lease {
     let lease = row.lease.as_deref();
-    let generation = Lease::next_generation(lease, row.tail.seq_num).saturating_add(u64::from(SKIPPED_DEFAULT / 2));
+    let generation = lease.map_or(0, |lease| lease.generation);
     let held = lease.filter(|lease| takes_name && lease.is_running()).and_then(|lease| lease.held.clone());
     Lease { generation, held, has_expired: false }
 }

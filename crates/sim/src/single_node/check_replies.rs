@@ -110,6 +110,7 @@ impl SingleNodeSim {
             | Reply::Located(..)
             | Reply::CipherMismatch(..)
             | Reply::Lease(_)
+            | Reply::LeaseAcquired(..)
             | Reply::LeaseHeld(_)
             | Reply::LeaseLost
             | Reply::Tail(_)
@@ -266,6 +267,7 @@ impl SingleNodeSim {
                 | Reply::Read(_)
                 | Reply::StreamConfig(_)
                 | Reply::Lease(_)
+                | Reply::LeaseAcquired(..)
                 | Reply::LeaseHeld(_)
                 | Reply::LeaseLost
         );
@@ -672,7 +674,7 @@ const fn reply_label(reply: &Reply) -> &'static str {
         Reply::Streams(..) | Reply::GroupStreams(..) => "streams",
         Reply::StorageUsage(_) => "stored",
         Reply::Basin(..) => "basin",
-        Reply::Lease(_) => "lease",
+        Reply::Lease(_) | Reply::LeaseAcquired(..) => "lease",
         Reply::LeaseHeld(_) => "lease held",
         Reply::LeaseLost => "lease lost",
         Reply::Done | Reply::TokensRevoked(_) => "done",
@@ -710,7 +712,7 @@ fn reply_details(token: u64, reply: &Reply) -> [u64; 3] {
         Reply::TokensRevoked(ids) => [token, ids.len() as u64, 0],
         Reply::StorageUsage(stored) => [token, stored.len() as u64, 0],
         Reply::Lease(lease) => [token, lease.as_ref().map_or(0, |l| l.generation), 0],
-        Reply::LeaseHeld(lease) => [token, lease.generation, 0],
+        Reply::LeaseHeld(lease) | Reply::LeaseAcquired(lease, _) => [token, lease.generation, 0],
         Reply::Layout(layout) => [token, layout.tail.seq_num, 0],
         Reply::Applied(index) | Reply::Trimmed(index) => [token, *index, 0],
         Reply::LeaseLost

@@ -449,9 +449,11 @@ pub(super) fn log_bytes_max(groups: &Groups, op: &Op) -> usize {
         },
         Op::Lease { request, .. } => match request {
             LeaseRequest::Inspect => 0,
-            LeaseRequest::Acquire { .. } | LeaseRequest::Renew { .. } | LeaseRequest::Release { .. } => {
-                CONTROL_BYTES_MAX
-            }
+            LeaseRequest::Acquire { .. }
+            | LeaseRequest::Attempt { .. }
+            | LeaseRequest::Renew { .. }
+            | LeaseRequest::Release { .. }
+            | LeaseRequest::Abandon { .. } => CONTROL_BYTES_MAX,
         },
         Op::CreateStream { .. }
         | Op::EnsureStream { .. }

@@ -13,7 +13,7 @@ use crate::shard::groups::group::Group;
 use crate::shard::groups::lookup::StreamRef;
 use crate::shard::groups::now_s;
 use crate::shard::groups::step::Step;
-use crate::stream::lease::{Lease, LeaseGrant};
+use crate::stream::lease::{GenerationFloor, Lease, LeaseGrant};
 use crate::stream::op::ControlOp;
 use crate::stream::pending::PendingStatus;
 use crate::stream::state::seconds;
@@ -46,6 +46,17 @@ impl Step<'_> {
         }
     }
 
+    /// Returns the floor for the generation of a stream's next grant. Call it before the grant's fence is staged.
+    pub(crate) fn generation_floor(&self, stream_ref: StreamRef) -> GenerationFloor {
+        let group = &self.groups[stream_ref.slot];
+        if !group.feature_level(self.cx).max(self.cx.expected_level).enables(Feature::LastingGenerations) {
+            // Version 0.8.0 relies on the sequence numbers that a rewind skips, and would repeat a higher generation.
+            return GenerationFloor(self.groups.stream(stream_ref).next().seq_num);
+        }
+        let pending = group.leader_state.as_ref().map(|leader_state| leader_state.leases.floor).unwrap_or_default();
+        GenerationFloor::at(self.now.wall_ms).max(group.applied.streams.generation_floor).max(pending)
+    }
+
     /// Replaces the state of a lease. A running one gets its full duration.
     pub(crate) fn stage_lease_state(&mut self, StreamRef { slot, id }: StreamRef, lease: Lease) {
         self.groups[slot].set_pending_lease(self.now, id, lease.clone());
@@ -72,6 +83,7 @@ impl Group {
     /// Records a staged change of a lease in the pending state, and starts or stops its clock.
     pub(super) fn set_pending_lease(&mut self, now: Now, id: StreamId, lease: Lease) {
         let deadlines = &mut self.leader_state().leases;
+        deadlines.floor.raise(Some(&lease));
         match lease.held.as_ref().filter(|_| lease.is_running()) {
             Some(held) => deadlines.put(id, lease.generation, held.duration, now.mono_us),
             None => deadlines.forget(id),
@@ -88,6 +100,7 @@ impl Group {
 
     /// Applies a new state of a lease.
     pub(super) fn set_lease(&mut self, id: StreamId, lease: Lease) {
+        self.applied.streams.generation_floor.raise(Some(&lease));
         if let Some(stream) = self.applied.streams.get_mut(id) {
             stream.lease = Some(Box::new(lease));
             let level = stream.required_level();

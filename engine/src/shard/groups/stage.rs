@@ -117,11 +117,10 @@ impl Step<'_> {
         StreamRef { slot, id }: StreamRef,
         held: LeaseGrant,
         generation: u64,
-        to: Option<ReplyTo>,
+        reply: Option<(ReplyTo, Reply)>,
     ) {
         self.groups[slot].set_pending_lease(self.now, id, Lease::granted(held.clone(), generation));
-        let reply = Reply::Lease(self.groups.lease_of(self.now, StreamRef { slot, id }));
-        self.stage_control(slot, ControlOp::PutLease { id, held, generation }, to.map(|to| (to, reply)));
+        self.stage_control(slot, ControlOp::PutLease { id, held, generation }, reply);
     }
 
     /// Removes the fencing token of a stream if its lease has set that token. The lease stays, with its full duration,

@@ -71,6 +71,8 @@ impl FormatReport {
             | Feature::ChunkReports
             | Feature::ExactErasure
             | Feature::PieceKindChecksums
+            | Feature::LeaseAttempts
+            | Feature::LastingGenerations
             | Feature::TokenIssuers
             | Feature::SecondCopies
             | Feature::LostAndFound

@@ -8,8 +8,10 @@ use std::time::Duration;
 use api::{ApiError, Code};
 use engine::call::{self, Acquisition};
 use engine::event::{BasinInfo, LeaseInfo};
+use engine::stream::lease::ATTEMPT_END;
 use model::lease::{LeaseDuration, LeaseHolder};
-use model::{Failure, FencingToken, Pool, StreamName, Unavailable};
+use model::{Failure, Feature, FencingToken, Pool, StreamName, Unavailable};
+use ring::digest::{SHA256, digest};
 use ring::rand::{SecureRandom, SystemRandom};
 use telemetry::task;
 use tokio::time::Instant;
@@ -28,6 +30,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const WAIT_MS_MAX: u64 = 60_000;
 /// Random bytes in a lease token. The hex encoding fits the 36-byte limit of a fencing token.
 const TOKEN_BYTES: usize = 16;
+/// The bytes of a token that are instead the hash of its holder and attempt ID, if it has one.
+const ATTEMPT_HASH_BYTES: usize = 8;
+/// Maximum length of an attempt ID.
+const ATTEMPT_ID_BYTES_MAX: usize = 128;
 
 /// The requests of a worker that wait for a lease.
 #[derive(Debug)]
@@ -59,8 +65,17 @@ pub enum LeaseOutcome {
 /// A validated, protocol-independent lease request.
 #[derive(Debug)]
 pub enum LeaseCommand {
-    /// Acquire the lease, waiting at most this long.
-    Acquire(LeaseHolder, LeaseDuration, Duration),
+    /// Acquire the lease.
+    Acquire {
+        /// The prospective holder.
+        holder: LeaseHolder,
+        /// The time for which the lease lasts without renewal.
+        duration: LeaseDuration,
+        /// The longest wait for another holder.
+        wait: Duration,
+        /// The text that identifies the acquisition in its repeats, if the client has chosen one.
+        attempt_id: Option<Box<str>>,
+    },
     /// Renew the lease, optionally with a new duration.
     Renew(FencingToken, Option<LeaseDuration>),
     /// Release the lease.
@@ -70,17 +85,21 @@ pub enum LeaseCommand {
 }
 
 impl LeaseCommand {
-    /// Validates an acquire request.
+    /// Validates an acquire request. An empty `attempt_id` stands for none.
     ///
     /// # Errors
     /// This and the following constructors return 422 `invalid`.
-    pub fn acquire(holder: &str, duration_ms: u64, wait_ms: u64) -> Result<Self, ApiError> {
+    pub fn acquire(holder: &str, duration_ms: u64, wait_ms: u64, attempt_id: &str) -> Result<Self, ApiError> {
         let holder = LeaseHolder::try_from(holder).map_err(invalid)?;
         let duration = LeaseDuration::try_from(duration_ms).map_err(invalid)?;
         if wait_ms > WAIT_MS_MAX {
             return Err(invalid(format!("wait_ms must be at most {WAIT_MS_MAX}")));
         }
-        Ok(Self::Acquire(holder, duration, Duration::from_millis(wait_ms)))
+        if attempt_id.len() > ATTEMPT_ID_BYTES_MAX {
+            return Err(invalid(format!("attempt_id must be at most {ATTEMPT_ID_BYTES_MAX} bytes")));
+        }
+        let attempt_id = (!attempt_id.is_empty()).then(|| attempt_id.into());
+        Ok(Self::Acquire { holder, duration, wait: Duration::from_millis(wait_ms), attempt_id })
     }
 
     /// Validates a renew request.
@@ -122,8 +141,13 @@ pub async fn execute_lease_command(
     let target = caller.services.router.target(basin, stream);
     let client = caller.shard_client();
     Ok(match command {
-        LeaseCommand::Acquire(holder, duration, wait) => {
-            let request = call::AcquireLease { target, holder, duration, token: new_token()? };
+        LeaseCommand::Acquire { holder, duration, wait, attempt_id } => {
+            let is_attempt = attempt_id.is_some();
+            if is_attempt {
+                caller.services.require_feature(Feature::LeaseAttempts).await?;
+            }
+            let token = new_token(&holder, attempt_id.as_deref())?;
+            let request = call::AcquireLease { target, holder, duration, token, is_attempt };
             connection.run_until_hangup(Box::pin(acquire(caller, connection, request, wait))).await??
         }
         LeaseCommand::Renew(token, duration) => {
@@ -131,7 +155,7 @@ pub async fn execute_lease_command(
             renewed.map_or(LeaseOutcome::Lost, LeaseOutcome::Renewed)
         }
         LeaseCommand::Release(token) => {
-            let was_held = client.request(call::ReleaseLease { target, token }).await?;
+            let was_held = client.request(call::ReleaseLease { target, token, is_abandoned_attempt: false }).await?;
             if was_held { LeaseOutcome::Released } else { LeaseOutcome::Lost }
         }
         LeaseCommand::Inspect => LeaseOutcome::Inspected(client.request(call::InspectLease { target }).await?),
@@ -150,6 +174,7 @@ async fn acquire(
     loop {
         let lease = match try_acquire(caller, connection, &request).await? {
             Acquisition::Acquired(lease) => return Ok(LeaseOutcome::Acquired(lease, request.token)),
+            Acquisition::Attempted(lease, token) => return Ok(LeaseOutcome::Acquired(lease, token)),
             Acquisition::Held(lease) => lease,
         };
         let remaining = until.saturating_duration_since(Instant::now());
@@ -178,7 +203,7 @@ async fn try_acquire(
     connection.check_client_waits().await?;
     let mut guard = ReleaseGuard { caller, request: Some(request) };
     let result = caller.shard_client().request(request.clone()).await;
-    if matches!(result, Ok(Acquisition::Acquired(_))) {
+    if matches!(result, Ok(Acquisition::Acquired(_) | Acquisition::Attempted(..))) {
         connection.check_client_waits().await?;
     }
     guard.request = None;
@@ -187,7 +212,8 @@ async fn try_acquire(
 
 /// Releases the lease of a client that leaves during an attempt, because nobody would ever have its token.
 ///
-/// The release follows the attempt to the leader, which ignores it unless the attempt has succeeded. If it fails, or if
+/// The release follows the attempt to the leader, which ignores it unless the attempt has succeeded. It also ignores it
+/// if the client has repeated the attempt through another node, and thus has the token. If the release fails, or if
 /// the client's share of the waiting requests is used up, the lease stays until it expires.
 struct ReleaseGuard<'a> {
     caller: Caller<'a>,
@@ -200,7 +226,7 @@ impl Drop for ReleaseGuard<'_> {
         let Some(request) = self.request else { return };
         let Caller { services, access } = self.caller;
         let Some(permit) = services.lease_waits.0.try_acquire(access.holder()) else { return };
-        let release = call::ReleaseLease { target: request.target.clone(), token: request.token.clone() };
+        let release = request.reversal();
         let shard_client = services.shard_client.clone();
         let access = access.clone();
         task::spawn("abandoned lease", async move {
@@ -212,14 +238,25 @@ impl Drop for ReleaseGuard<'_> {
     }
 }
 
-/// Generates a unique, unguessable token.
-fn new_token() -> Result<FencingToken, ApiError> {
+/// Generates a unique, unguessable token. The tokens of one attempt have the same start.
+fn new_token(holder: &LeaseHolder, attempt_id: Option<&str>) -> Result<FencingToken, ApiError> {
     let mut raw = [0; TOKEN_BYTES];
     SystemRandom::new().fill(&mut raw).map_err(|_| {
         ApiError::new(Code::Other, "cannot generate a lease token: the system random number generator failed")
     })?;
-    let text: String = raw.iter().map(|byte| format!("{byte:02x}")).collect();
-    Ok(FencingToken::try_from(&*text).expect("32 characters"))
+    let text = match attempt_id {
+        Some(id) => {
+            // A holder's name has no control characters, so the separator is unambiguous.
+            let hash = digest(&SHA256, format!("{}\n{id}", holder.as_str()).as_bytes());
+            format!("{}{ATTEMPT_END}{}", hex(&hash.as_ref()[..ATTEMPT_HASH_BYTES]), hex(&raw[ATTEMPT_HASH_BYTES..]))
+        }
+        None => hex(&raw),
+    };
+    Ok(FencingToken::try_from(&*text).expect("at most 33 characters"))
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Parses a lease token. Rejects the empty token, which means that a stream is not fenced.

@@ -14,8 +14,8 @@ use super::{CallOutput, GrpcCall};
 
 impl GrpcCall<'_> {
     pub(super) async fn acquire_lease(&self, message: Bytes) -> Result<CallOutput, CallError> {
-        let AcquireLeaseRequest { basin, stream, holder, duration_ms, wait_ms } = decode(message)?;
-        let command = LeaseCommand::acquire(&holder, duration_ms, wait_ms)?;
+        let AcquireLeaseRequest { basin, stream, holder, duration_ms, wait_ms, attempt_id } = decode(message)?;
+        let command = LeaseCommand::acquire(&holder, duration_ms, wait_ms, &attempt_id)?;
         self.lease_call(&[Operation::Fence], &basin, &stream, command).await
     }
 

@@ -65,8 +65,8 @@ pub(crate) async fn serve(
 pub(crate) fn parse_lease_request(parts: &Parts, body: &Bytes) -> Result<LeaseCommand, ApiError> {
     Ok(match parts.method {
         Method::POST => {
-            let AcquireJson { holder, duration_ms, wait_ms } = parse(parts, body)?;
-            LeaseCommand::acquire(&holder, duration_ms, wait_ms.unwrap_or(0))?
+            let AcquireJson { holder, duration_ms, wait_ms, attempt_id } = parse(parts, body)?;
+            LeaseCommand::acquire(&holder, duration_ms, wait_ms.unwrap_or(0), &attempt_id.unwrap_or_default())?
         }
         Method::PUT => {
             let RenewJson { token, duration_ms } = parse(parts, body)?;
@@ -103,7 +103,7 @@ pub(crate) fn schemas() -> [(&'static str, Value); 7] {
             description,
             [
                 ("holder", text("Name of the lease holder.")),
-                ("generation", schema::u64("A number that grows with each grant. It is not consecutive.")),
+                ("generation", schema::u64("A number that grows with each grant, for use as an epoch.")),
                 ("duration_ms", schema::u64("Duration of each grant or renewal, in milliseconds.")),
                 ("expires_in_ms", schema::u64("Time until the lease expires, in milliseconds.")),
             ],
@@ -142,6 +142,11 @@ struct AcquireJson {
     /// wait.
     #[schemars(range(max = 60_000))]
     wait_ms: Option<u64>,
+    /// A random text of at most 128 bytes that identifies this acquisition. If the lease is held because of an earlier
+    /// request with the same ID and holder, this request renews and returns it. If null, absent or empty, the request
+    /// is not safe to repeat.
+    #[schemars(length(max = 128))]
+    attempt_id: Option<String>,
 }
 
 /// A request to renew a lease.

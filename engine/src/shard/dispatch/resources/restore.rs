@@ -126,7 +126,9 @@ impl Dispatcher {
         if stream.config().is_restoring {
             self.check_space(step, group, WritePurpose::Control)?;
             step.stage_key_rule(stream_ref, key_rule);
-            step.stage_lease_state(stream_ref, lease);
+            // The client chooses this number, and it would raise the generations of all streams of the group.
+            let generation = lease.generation.min(step.generation_floor(stream_ref).0);
+            step.stage_lease_state(stream_ref, Lease { generation, ..lease });
         }
         step.reply_after(step.groups.apply_point(stream_ref), to, Reply::Done);
         Ok(())
