@@ -189,7 +189,7 @@ impl Body for NullResponseBody {
 /// Encodes the `AppendAck` for the single record `seq_num`.
 fn ack(seq_num: u64) -> Vec<u8> {
     let at = |seq_num| Position { seq_num, timestamp: 0 };
-    proto::append_ack(&AppendAck { start: at(seq_num), end: at(seq_num + 1), tail: at(seq_num + 1) })
+    proto::append_ack(&AppendAck { start: at(seq_num), end: at(seq_num + 1), tail: at(seq_num + 1), is_repeat: false })
 }
 
 const GRPC: &str = "application/grpc";

@@ -467,6 +467,7 @@ fn node_config(settings: &Settings) -> NodeConfig {
         StorageClass::Express => MeteredClass::Express,
     };
     config.default_retention = settings.default_retention.map(|retention| retention.0);
+    config.limits.idempotency_window_us = settings.idempotency_window.as_micros();
     config.limits.readers_max = settings.readers_max;
     config.limits.basins_max = settings.basins_max;
     config.limits.streams_max = settings.streams_max;

@@ -124,7 +124,7 @@ impl EncodedAppend {
             Self::Json(text, format) => {
                 let (batch, conditions, fields) = crate::json::multiplexed_append_input(text.as_bytes(), format)?;
                 let destination = Destination { stream_id: fields.stream_id, ..destination };
-                Ok(AppendInput { destination, batch, conditions, writer: fields.writer })
+                Ok(AppendInput { destination, batch, conditions, identity: fields.identity })
             }
         }
     }

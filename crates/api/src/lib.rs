@@ -11,8 +11,10 @@ mod compaction;
 pub mod compression;
 pub mod consumer;
 pub mod description;
+pub mod epoch;
 pub mod grant;
 pub mod grpc;
+pub mod idempotency_header;
 pub mod json;
 mod json_writer;
 pub mod kafka;
@@ -60,4 +62,6 @@ pub struct AppendAck {
     pub end: Position,
     /// The stream's tail at the time of the acknowledgement. Invariant: `end <= tail`.
     pub tail: Position,
+    /// True if an earlier append with the same idempotency key has stored the batch.
+    pub is_repeat: bool,
 }

@@ -6,7 +6,7 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::schema::{generator, object, response_generator, text};
+use crate::schema::{self, generator, object, response_generator, text, with_optional};
 use crate::{Code, admin, description, json, network_policy, usage};
 
 /// Returns the schemas for `#/components/schemas`, by name.
@@ -17,6 +17,7 @@ pub fn components() -> Map<String, Value> {
     admin::describe_requests(&mut generator);
     generator.subschema_for::<crate::consumer::CreateJson>();
     generator.subschema_for::<crate::consumer::SeekJson>();
+    generator.subschema_for::<crate::epoch::ClearJson>();
     generator.subschema_for::<crate::grant::AddJson>();
     generator.subschema_for::<network_policy::CreateJson>();
     generator.subschema_for::<crate::rate_limit::SetRateLimitsRequest>();
@@ -53,7 +54,7 @@ fn error_schema() -> Value {
     for code in Code::ALL {
         description += &format!("\n- `{}` ({}): {}", code.as_str(), code.status(), code.description());
     }
-    object(
+    let error = object(
         &description,
         [
             ("code", json!({ "type": "string", "enum": codes })),
@@ -62,7 +63,8 @@ fn error_schema() -> Value {
                 text("A human-readable description of the error and how to resolve it. The wording may change."),
             ),
         ],
-    )
+    );
+    with_optional(error, [("epoch", schema::u64("Only with the code `epoch_mismatch`: the stream's current epoch."))])
 }
 
 #[cfg(test)]

@@ -86,6 +86,9 @@ pub fn append_ack(ack: &AppendAck) -> Vec<u8> {
             }
         }
     }
+    if ack.is_repeat {
+        out.extend_from_slice(&IS_REPEAT);
+    }
     out
 }
 
@@ -100,7 +103,8 @@ pub fn decode_append_ack(bytes: &[u8]) -> Result<AppendAck, ApiError> {
             (1, Value::Bytes(position, _)) => merge_position(&mut ack.start, position)?,
             (2, Value::Bytes(position, _)) => merge_position(&mut ack.end, position)?,
             (3, Value::Bytes(position, _)) => merge_position(&mut ack.tail, position)?,
-            (1..=3, _) => return Err(Malformed.into()),
+            (19, Value::Varint(flag)) => ack.is_repeat = flag != 0,
+            (1..=3 | 19, _) => return Err(Malformed.into()),
             _ => {}
         }
     }
@@ -401,6 +405,8 @@ const END: u8 = 0x12;
 const TAIL: u8 = 0x1a;
 const SEQ_NUM: u8 = 0x08;
 const TIMESTAMP: u8 = 0x10;
+/// Field 19 with the value true.
+const IS_REPEAT: [u8; 3] = [0x98, 0x01, 0x01];
 
 #[cfg(test)]
 #[path = "proto_tests.rs"]

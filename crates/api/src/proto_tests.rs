@@ -83,7 +83,7 @@ proptest! {
     fn acks_round_trip(n in any::<[u64; 6]>(), zeros in any::<[bool; 6]>()) {
         let n: Vec<u64> = n.iter().zip(zeros).map(|(n, zero)| if zero { 0 } else { *n }).collect();
         let at = |i: usize| Position { seq_num: n[i], timestamp: n[i + 1] };
-        let ack = AppendAck { start: at(0), end: at(2), tail: at(4) };
+        let ack = AppendAck { start: at(0), end: at(2), tail: at(4), is_repeat: zeros[0] };
         prop_assert_eq!(decode_append_ack(&append_ack(&ack)).expect("valid"), ack);
     }
 }

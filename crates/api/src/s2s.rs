@@ -10,14 +10,13 @@
 //! A frame that lies within one chunk of the body is returned without copying.
 
 use bytes::Bytes;
-use model::Batch;
 use model::limits::RECEIVED_FRAME_BYTES_MAX;
 
 use crate::compression::{Compression, Decompressor, Payload};
-use crate::grpc::append::writer_fields;
+use crate::grpc::append::{AppendInput, Destination, writer_fields};
 use crate::length_prefix::FrameSplitter;
+use crate::proto;
 use crate::status::{ApiError, Code, ErrorBody};
-use crate::{AppendConditions, proto};
 
 /// A received frame, after decompression.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -111,16 +110,17 @@ impl FrameDecoder {
     }
 }
 
-/// Decodes the payload of an append session's frame.
+/// Decodes the payload of an append session's frame, which names no destination.
 ///
 /// # Errors
 ///
 /// The same as [`proto::append_input`], except that malformed protobuf is 400 `bad_frame`. 422 `invalid` if the
 /// batch has a writer.
-pub fn append_input(payload: Bytes) -> Result<(Batch, AppendConditions), ApiError> {
+pub fn append_input(payload: Bytes) -> Result<AppendInput, ApiError> {
     let decoded = proto::append_input(payload.clone()).and_then(|(batch, conditions)| {
-        writer_fields(&payload, &batch)?.refuse_in("a session of the S2 API")?;
-        Ok((batch, conditions))
+        let fields = writer_fields(&payload, &batch)?;
+        fields.refuse_writer_in("a session of the S2 API")?;
+        Ok(AppendInput { destination: Destination::default(), batch, conditions, identity: fields.identity })
     });
     decoded.map_err(|mut error| {
         if let ErrorBody::Coded(code @ Code::BadProto, _) = &mut error.body {

@@ -92,6 +92,7 @@ fn encoding_matches_the_protocol_samples() {
         start: Position { seq_num: 1, timestamp: 1 },
         end: Position { seq_num: 2, timestamp: 300 },
         tail: Position { seq_num: 2, timestamp: 1 },
+        is_repeat: false,
     };
     assert_eq!(frame_header(proto::append_ack(&ack).len() + 1, Flags::default())[2], 0x15);
     let mismatch = terminal(&ErrorBody::SeqNumMismatch(7).into());

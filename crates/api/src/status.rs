@@ -66,10 +66,14 @@ codes! {
     ConsumerNotFound = "consumer_not_found", 404;
     /// The stream's records were encrypted with a different key.
     DecryptionFailed = "decryption_failed", 400;
+    /// The stream has another epoch, which is in the field `epoch`. The request had no effect.
+    EpochMismatch = "epoch_mismatch", 409;
     /// No grant has this ID.
     GrantNotFound = "grant_not_found", 404;
     /// The log is full, the tier is behind, or a leader or JWT key is missing. The request had no effect; retry later.
     HotServer = "hot_server", 502;
+    /// The stream has stored other records with this idempotency key. The request had no effect.
+    IdempotencyKeyConflict = "idempotency_key_conflict", 422;
     /// The request is well-formed but invalid. The message gives the reason.
     Invalid = "invalid", 422;
     /// Another client holds the stream's lease. An append needs the fencing token of that lease.
@@ -153,6 +157,13 @@ impl Code {
 pub enum ErrorBody {
     /// `{"code":…,"message":…}`
     Coded(Code, String),
+    /// 409 `{"code":"epoch_mismatch","message":…,"epoch":…}`
+    EpochMismatch {
+        /// The stream's current epoch.
+        epoch: u64,
+        /// A human-readable description.
+        message: String,
+    },
     /// 412 `{"fencing_token_mismatch":…}`, with the stream's current token.
     FencingTokenMismatch(FencingToken),
     /// 412 `{"seq_num_mismatch":…}`, with the stream's next sequence number.
@@ -182,6 +193,7 @@ impl ApiError {
     pub const fn status(&self) -> u16 {
         match &self.body {
             ErrorBody::Coded(code, _) => code.status(),
+            ErrorBody::EpochMismatch { .. } => Code::EpochMismatch.status(),
             ErrorBody::FencingTokenMismatch(_) | ErrorBody::SeqNumMismatch(_) => 412,
             ErrorBody::Unwritten(_) => 416,
         }
@@ -192,6 +204,7 @@ impl ApiError {
     pub const fn code(&self) -> Option<Code> {
         match &self.body {
             ErrorBody::Coded(code, _) => Some(*code),
+            ErrorBody::EpochMismatch { .. } => Some(Code::EpochMismatch),
             ErrorBody::FencingTokenMismatch(_) | ErrorBody::SeqNumMismatch(_) | ErrorBody::Unwritten(_) => None,
         }
     }
@@ -201,6 +214,7 @@ impl ApiError {
     pub const fn label(&self) -> &'static str {
         match &self.body {
             ErrorBody::Coded(code, _) => code.as_str(),
+            ErrorBody::EpochMismatch { .. } => Code::EpochMismatch.as_str(),
             ErrorBody::FencingTokenMismatch(_) => "fencing_token_mismatch",
             ErrorBody::SeqNumMismatch(_) => "seq_num_mismatch",
             ErrorBody::Unwritten(_) => "unwritten",
@@ -214,6 +228,10 @@ impl ApiError {
         match &self.body {
             ErrorBody::Coded(code, message) => {
                 json.raw(r#"{"code":""#).raw(code.as_str()).raw(r#"","message":"#).string(message);
+            }
+            ErrorBody::EpochMismatch { epoch, message } => {
+                json.raw(r#"{"code":""#).raw(self.label()).raw(r#"","message":"#).string(message);
+                json.raw(r#","epoch":"#).number(*epoch);
             }
             ErrorBody::FencingTokenMismatch(token) => {
                 json.raw(r#"{"fencing_token_mismatch":"#).string(token.as_str());
@@ -292,11 +310,13 @@ impl From<Rejected> for ApiError {
             Rejected::PolicyInUse(_) => Code::NetworkPolicyInUse,
             Rejected::TooManyTokens | Rejected::TooManyBasins { .. } | Rejected::TooManyStreams => Code::QuotaExhausted,
             Rejected::TokenNoLongerValid => Code::Authn,
-            Rejected::GrantRemoved => Code::PermissionDenied,
+            Rejected::GrantRemoved | Rejected::EpochRaiseDenied => Code::PermissionDenied,
             Rejected::LeaseHeld(_) => Code::LeaseHeld,
             Rejected::WrongKey => Code::DecryptionFailed,
             Rejected::OutcomeUnknown => Code::OutcomeUnknown,
             Rejected::WriterConflict(_) => Code::WriterConflict,
+            Rejected::IdempotencyKeyConflict => Code::IdempotencyKeyConflict,
+            Rejected::EpochMismatch(epoch) => return ErrorBody::EpochMismatch { epoch: epoch.get(), message }.into(),
             Rejected::BasinDeleting(_) => Code::BasinDeletionPending,
             Rejected::StreamDeleting(..) => Code::StreamDeletionPending,
             Rejected::FencingTokenMismatch(token) => return ErrorBody::FencingTokenMismatch(token).into(),
@@ -316,6 +336,7 @@ impl From<Unavailable> for ApiError {
                 (Code::RateLimited, Some(retry_after_ms))
             }
             Unavailable::EarlyBatch => (Code::RateLimited, Some(EARLY_BATCH_RETRY_MS)),
+            Unavailable::TooManyKeys => (Code::RateLimited, Some(KEYS_RETRY_MS)),
             Unavailable::LogFull => (Code::HotServer, None),
             Unavailable::TierBehind | Unavailable::TierUnreachable | Unavailable::Halted(_) => {
                 (Code::HotServer, Some(TIER_RETRY_MS))
@@ -336,6 +357,8 @@ impl From<Unavailable> for ApiError {
 
 /// Retry delay of a batch whose predecessor is probably on its way.
 const EARLY_BATCH_RETRY_MS: u32 = 10;
+/// Retry delay of a new idempotency key that has to wait for older ones to expire.
+const KEYS_RETRY_MS: u32 = 1000;
 /// Retry delay without a leader: roughly the duration of an election.
 const ELECTION_RETRY_MS: u32 = 100;
 /// Retry delay while the tier is behind: roughly the time to upload a chunk.
@@ -343,7 +366,7 @@ const TIER_RETRY_MS: u32 = 250;
 
 #[cfg(test)]
 mod tests {
-    use model::{BasinName, Outcome, StreamName};
+    use model::{BasinName, Epoch, Outcome, StreamName};
 
     use super::*;
 
@@ -353,7 +376,12 @@ mod tests {
         let stream = StreamName::try_from("a\"b").expect("valid");
         let token = FencingToken::try_from("me").expect("valid");
         let tail = Position { seq_num: 3, timestamp: 9 };
-        let rows: [(Failure, u16, &str); 10] = [
+        let rows: [(Failure, u16, &str); 11] = [
+            (
+                Rejected::EpochMismatch(Epoch::new(7).expect("valid")).into(),
+                409,
+                r#"{"code":"epoch_mismatch","message":"epoch mismatch: the stream's epoch is 7","epoch":7}"#,
+            ),
             (
                 Rejected::BasinNotFound(basin.clone()).into(),
                 404,

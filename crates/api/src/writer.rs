@@ -1,8 +1,9 @@
-//! Idempotent appends over HTTP (docs/contributors/design/clients.md#idempotent-appends). The fields are those of the
-//! gRPC API, in JSON or protobuf.
+//! The fields of idempotent appends (docs/contributors/design/clients.md#idempotent-appends), and the epoch. HTTP has
+//! those of the gRPC API, in JSON or protobuf.
 
+use model::limits::IDEMPOTENCY_KEY_BYTES_MAX;
 use model::writer::{AppendWriter, WriterTag};
-use model::{Batch, Position};
+use model::{Batch, Epoch, Feature, IdempotencyKey, KeyedBatch, Position};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, de};
 use serde_json::{Value, json};
@@ -16,8 +17,28 @@ use crate::status::{ApiError, Code};
 pub struct WriterFields {
     /// The public ID that the stream must have, or 0 for any.
     pub stream_id: u64,
-    /// Identifies the batch, if the append is idempotent.
+    /// The fields that identify the batch and its sender.
+    pub identity: BatchIdentity,
+}
+
+/// The optional fields that identify a batch and its sender.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct BatchIdentity {
+    /// The idempotent writer.
     pub writer: Option<AppendWriter>,
+    /// The idempotency key.
+    pub key: Option<KeyedBatch>,
+    /// The sender's epoch.
+    pub epoch: Option<Epoch>,
+}
+
+/// The [`WriterFields`] of a request, before they are checked.
+#[derive(Default)]
+pub(crate) struct SentFields<'a> {
+    pub(crate) stream_id: u64,
+    pub(crate) writer: Option<SentWriter>,
+    pub(crate) idempotency_key: Option<&'a str>,
+    pub(crate) epoch: u64,
 }
 
 impl WriterFields {
@@ -25,23 +46,59 @@ impl WriterFields {
     ///
     /// # Errors
     ///
-    /// 422 `invalid` if a field of the writer is out of range.
-    pub(crate) fn new(stream_id: u64, writer: Option<SentWriter>, batch: &Batch) -> Result<Self, ApiError> {
+    /// 422 `invalid` if a field is out of range.
+    pub(crate) fn new(sent: SentFields<'_>, batch: &Batch) -> Result<Self, ApiError> {
         let identify = |writer: SentWriter| {
             let tag = WriterTag::new(writer.id.0, writer.batch_num, writer.unacknowledged, batch.fingerprint())?;
             Ok::<_, ApiError>(AppendWriter { tag, known_tail: writer.known_tail })
         };
-        Ok(Self { stream_id, writer: writer.map(identify).transpose()? })
+        let key = sent.idempotency_key.map(|key| IdempotencyKey::new(key.as_bytes())).transpose()?;
+        let identity = BatchIdentity {
+            writer: sent.writer.map(identify).transpose()?,
+            key: key.map(|key| KeyedBatch::new(key, batch)),
+            epoch: Epoch::from_field(sent.epoch)?,
+        };
+        Ok(Self { stream_id: sent.stream_id, identity })
     }
 
-    /// Fails if any field is set. Ignoring a writer would store its retries twice.
-    pub(crate) fn refuse_in(self, kind: &str) -> Result<(), ApiError> {
-        if self == Self::default() {
+    /// Adds the key of the header `Idempotency-Key`, if the request has one.
+    ///
+    /// # Errors
+    ///
+    /// 422 `invalid` if the body has another key.
+    pub fn add_header_key(&mut self, key: Option<IdempotencyKey>, batch: &Batch) -> Result<(), ApiError> {
+        let Some(key) = key else { return Ok(()) };
+        if self.identity.key.get_or_insert_with(|| KeyedBatch::new(key, batch)).key == key {
             return Ok(());
         }
-        let advice = "use a unary append to /v1/streams/{stream}/records, or gRPC";
-        Err(ApiError::new(Code::Invalid, format!("{kind} cannot have a `writer` or `stream_id`; {advice}")))
+        let reason = "the header `idempotency-key` and the field `idempotency_key` differ; send only one of them";
+        Err(ApiError::new(Code::Invalid, reason))
     }
+
+    /// Fails if there is a writer or a stream ID. Ignoring a writer would store its retries twice.
+    pub(crate) fn refuse_writer_in(self, kind: &str) -> Result<(), ApiError> {
+        let is_absent = self.stream_id == 0 && self.identity.writer.is_none();
+        if is_absent { Ok(()) } else { Err(refusal(kind, "a `writer` or `stream_id`")) }
+    }
+
+    /// Fails if any field is set.
+    pub(crate) fn refuse_in(self, kind: &str) -> Result<(), ApiError> {
+        self.refuse_writer_in(kind)?;
+        if self == Self::default() { Ok(()) } else { Err(refusal(kind, "an `idempotency_key` or `epoch`")) }
+    }
+}
+
+impl BatchIdentity {
+    /// Returns the features that the cluster must have enabled, because an older node would not know these fields.
+    pub fn features(&self) -> impl Iterator<Item = Feature> + use<> {
+        let key = self.key.map(|_| Feature::IdempotencyKeys);
+        key.into_iter().chain(self.epoch.map(|_| Feature::Epochs))
+    }
+}
+
+fn refusal(kind: &str, fields: &str) -> ApiError {
+    let advice = "use a unary append to /v1/streams/{stream}/records, or gRPC";
+    ApiError::new(Code::Invalid, format!("{kind} cannot have {fields}; {advice}"))
 }
 
 /// The ID and the tail of a stream, which an idempotent append needs.
@@ -94,5 +151,17 @@ pub(crate) fn add_to_schema(input: Value) -> Value {
     let earlier = schema::u32("The number of earlier batches that are still unacknowledged, at most 63. Default: 0.");
     let writer = without_unknown_fields(with_optional(object(description, required), [("unacknowledged", earlier)]));
     let stream_id = id("The ID that the stream must have, from `locate`. Not part of the S2 API.");
-    with_optional(input, [("stream_id", nullable(stream_id)), ("writer", nullable(writer))])
+    let key = json!({
+        "type": "string", "minLength": 1, "maxLength": IDEMPOTENCY_KEY_BYTES_MAX,
+        "description": "A name for the batch, of at most 128 bytes. Within the server's idempotency window, the stream \
+                        stores one batch for each key, and a repeat returns the original positions. Not part of the S2 \
+                        API.",
+    });
+    let mut epoch = schema::u64(
+        "The sender's epoch, such as the `generation` of a lease, or 0 for none. A stream remembers the highest one, \
+         and then rejects records with a lower epoch or none. Raising it needs `fence`. Not part of the S2 API.",
+    );
+    epoch["maximum"] = Epoch::VALUE_MAX.into();
+    let fields = [("stream_id", stream_id), ("writer", writer), ("idempotency_key", key), ("epoch", epoch)];
+    with_optional(input, fields.map(|(name, schema)| (name, nullable(schema))))
 }

@@ -337,7 +337,7 @@ impl fmt::Display for Unavailable {
             }
             Self::TooManyKeys => {
                 "the memory for idempotency keys is used up, or this principal's share of it; retry after older keys \
-                 have expired, shorten the `idempotency-window` setting, or give the server more memory"
+                 have expired, shorten the `idempotency-window` setting, or raise `idempotency-bytes-max`"
             }
             Self::Draining => "the server is draining, connect again",
             Self::Storage => {

@@ -209,8 +209,8 @@ impl Feature {
             Self::ForwardedCallers => "fair turns and deadlines for the appends that another node forwards",
             Self::BatchedEntries => "fewer messages between nodes under load",
             Self::SlowNodes => "moving leaders and readers away from a node whose links or CPUs are slow",
-            Self::IdempotencyKeys => "appends with an idempotency key",
-            Self::Epochs => "appends with an epoch",
+            Self::IdempotencyKeys => "the use of idempotency keys in appends",
+            Self::Epochs => "the use of epochs in appends",
             Self::RepeatableLeases => "lease acquisitions that can be repeated, and generations that serve as epochs",
             Self::PieceKindChecksums => "a more complete checksum in the checkpoints on the local disks",
             Self::RetentionForEver => {

@@ -82,6 +82,7 @@ pub fn engine_config(settings: &Settings) -> NodeConfig {
     config.index_bytes_max = settings.index_bytes_max.as_usize();
     config.append_bytes_max = settings.worker_bytes_max.as_usize() / 2;
     config.limits.writers_bytes_max = writers_bytes(settings).as_usize();
+    config.limits.idempotency_keys_bytes_max = settings.idempotency_bytes_max.as_usize();
     config
 }
 
@@ -93,7 +94,8 @@ pub fn total_bytes(settings: &Settings, shards_count: u16, engine: MemoryBudget)
     let jwt_bytes = (settings.jwt_cache_bytes() as u64).saturating_mul(settings.workers.into());
     let other_bytes =
         engine.total_bytes() + tier::bytes_max(settings, shards_count) + writers_bytes(settings).0 + PROGRAM_BYTES;
-    workers_bytes.saturating_add(kafka_state_bytes).saturating_add(jwt_bytes).saturating_add(other_bytes)
+    let parts = [workers_bytes, kafka_state_bytes, settings.idempotency_bytes_max.0, jwt_bytes, other_bytes];
+    parts.into_iter().fold(0, u64::saturating_add)
 }
 
 /// Returns the memory for the rows of idempotent writers.
@@ -191,6 +193,10 @@ impl Plan {
             index_bytes_max: or_default(given.index_bytes_max, whole_mib(index_bytes)),
             worker_bytes_max: or_default(given.worker_bytes_max, WORKER_BYTES_WANTED),
             kafka_state_bytes_max: or_default(given.kafka_state_bytes_max, whole_mib(kafka_state_bytes)),
+            idempotency_bytes_max: or_default(
+                given.idempotency_bytes_max,
+                whole_mib(memory_bytes / KEYS_SHARE).max(MIB),
+            ),
             compaction_map_bytes_max: or_default(given.compaction_map_bytes_max, whole_mib(key_map_bytes)),
             streams_max: if given.streams_max > 0 { given.streams_max } else { streams },
             ..given.clone()
@@ -220,6 +226,7 @@ fn check_minimum(settings: &Settings, machine: &Machine) -> anyhow::Result<()> {
         cache_bytes_max: unset,
         index_bytes_max: unset,
         kafka_state_bytes_max: unset,
+        idempotency_bytes_max: unset,
         worker_bytes_max: WORKER_BYTES_MIN,
         ..settings.clone()
     };
@@ -329,6 +336,8 @@ const KAFKA_STATE_BYTES_MAX: u64 = 1024 * MIB;
 const STREAMS_SHARE: u64 = 4;
 /// Idempotent writers may take the memory limit divided by this.
 const WRITERS_SHARE: u64 = 32;
+/// By default, idempotency keys may take the memory limit divided by this.
+const KEYS_SHARE: u64 = 32;
 /// Memory of an idle stream, with its name (docs/performance.md).
 const STREAM_BYTES: u64 = 512;
 
@@ -485,6 +494,8 @@ mod tests {
             (["--raft-groups", "4097"], ["raft-groups is 4097", "at most 4096", "flag --raft-groups"]),
             (["--segment-bytes", "17000000"], ["segment-bytes is", "multiple of 4KiB", "flag --segment-bytes"]),
             (["--log-bytes-max", "64MiB"], ["log-bytes-max is 64MiB", "at least", "flag --log-bytes-max"]),
+            (["--idempotency-window", "2d"], ["idempotency-window is 2d", "1s to 1d", "flag --idempotency-window"]),
+            (["--idempotency-bytes-max", "1KiB"], ["idempotency-bytes-max is 1KiB", "at least 64KiB", "flag --idem"]),
             (["--config", &path], ["location is `rack 7`", "letters", "file"]),
         ] {
             let loaded = apply(parse(&[&args[..], &["--data", &data]].concat())).expect("parses");

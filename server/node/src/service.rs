@@ -10,6 +10,7 @@ mod control;
 pub mod cursors;
 mod description;
 pub mod encryption;
+mod epoch;
 mod feature_level;
 mod grants;
 mod incarnation;

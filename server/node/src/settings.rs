@@ -369,6 +369,13 @@ settings! {
     /// in a quarter of --memory-bytes-max, at 512 bytes each
     #[syntax(ZeroAs("auto"))]
     streams_max: usize = 0, "streams-max", "MILLRACE_STREAMS_MAX";
+    /// Time for which a stream remembers the idempotency key of an append, from 1s to 1d. A repeat within that time is
+    /// not stored again. Must be the same on all nodes
+    idempotency_window: Period = Period::from_secs(300), "idempotency-window", "MILLRACE_IDEMPOTENCY_WINDOW";
+    /// Memory for the idempotency keys of all replicas on the node, at 64 bytes each: at least 64KiB. At the limit,
+    /// appends with a new key fail with status 429 until older keys expire. `auto` means 1/32 of --memory-bytes-max
+    #[syntax(ZeroAs("auto"))]
+    idempotency_bytes_max: ByteSize = ByteSize(0), "idempotency-bytes-max", "MILLRACE_IDEMPOTENCY_BYTES_MAX";
     /// Memory for Kafka topics, consumer groups and committed offsets. At the limit, requests that add such state fail.
     /// `auto` means 1/32 of --memory-bytes-max, up to 1 GiB
     #[syntax(ZeroAs("auto"))]
@@ -727,6 +734,7 @@ fn effective_value(settings: &Settings, shards_count: u16, name: &str) -> Option
         "cache-bytes-max" => Some(settings.cache_bytes_max.to_string()),
         "index-bytes-max" => Some(settings.index_bytes_max.to_string()),
         "streams-max" => Some(settings.streams_max.to_string()),
+        "idempotency-bytes-max" => Some(settings.idempotency_bytes_max.to_string()),
         "kafka-state-bytes-max" => Some(settings.kafka_state_bytes_max.to_string()),
         "compaction-map-bytes-max" => Some(settings.compaction_map_bytes_max.to_string()),
         "memory-bytes-max" => Some(settings.memory_bytes_max.to_string()),

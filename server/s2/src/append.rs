@@ -1,5 +1,6 @@
 //! Appends, for both HTTP and gRPC: checks, encryption, and finding the stream of a session.
 
+mod epoch;
 pub(crate) mod input_job;
 pub(crate) mod many;
 pub(crate) mod session;
@@ -11,13 +12,12 @@ pub(crate) mod worker_hint;
 use std::rc::Rc;
 
 use api::proto::public_stream_id;
-use api::writer::WriterFields;
+use api::writer::{BatchIdentity, WriterFields};
 use api::{ApiError, AppendConditions, Code, json};
 use engine::call::{self, AppendOutcome};
 use engine::event::{Append, Appended, BasinInfo, StreamSpec, Target};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use model::grant::AccessTarget;
-use model::writer::AppendWriter;
 use model::{BasinId, Batch, Failure, GroupId, Operation, Rejected, StreamConfig, StreamId, StreamName, Unavailable};
 use node::append_timing::{AppendSource, AppendTiming, TIMING_HEADER, TRACE_HEADER, TimingOptions};
 use node::auth::Access;
@@ -31,6 +31,7 @@ use node::shard_client::router::check_not_deleting;
 use node::usage::worker::MeteredStream;
 use node::worker::Worker;
 
+use self::epoch::{append_error, authorize_identity};
 pub(crate) use self::stream::SessionStream;
 
 /// An append needs at least one of these operations. Its records determine which ones.
@@ -43,8 +44,8 @@ pub(crate) struct AppendRequestOptions<'a> {
     config: StreamConfig,
     /// The public ID that the stream must have, or 0 for any.
     stream_id: u64,
-    /// Set if the append, or the first one of the session, is idempotent.
-    writer: Option<AppendWriter>,
+    /// Belongs to the append, or to the first one of the session.
+    identity: BatchIdentity,
     /// `None` for a session.
     caller: Option<AppendCaller<'a>>,
     timing: TimingOptions,
@@ -66,7 +67,7 @@ impl<'a> AppendRequestOptions<'a> {
         encryption::check_header(headers)?;
         let config = stream_config_header(headers)?;
         let timing = TimingOptions::from_headers(headers);
-        Ok(Self { headers, access, config, stream_id: 0, writer: None, caller: None, timing })
+        Ok(Self { headers, access, config, stream_id: 0, identity: BatchIdentity::default(), caller: None, timing })
     }
 
     /// Adds the connection and the deadline of an append outside a session.
@@ -74,15 +75,15 @@ impl<'a> AppendRequestOptions<'a> {
         Self { caller: Some(AppendCaller { connection: &connection.caller, deadline_us }), ..self }
     }
 
-    /// Adds the fields of an idempotent append.
+    /// Adds the stream ID, the writer, the idempotency key and the epoch.
     ///
     /// # Errors
     /// 422 `invalid` for a writer without a stream ID, whose retry could reach a later stream of the same name.
-    pub(crate) fn with_writer(self, WriterFields { stream_id, writer }: WriterFields) -> Result<Self, ApiError> {
-        if writer.is_some() && stream_id == 0 {
+    pub(crate) fn with_writer(self, WriterFields { stream_id, identity }: WriterFields) -> Result<Self, ApiError> {
+        if identity.writer.is_some() && stream_id == 0 {
             return Err(ApiError::new(Code::Invalid, "an append with a `writer` needs the `stream_id` from Locate"));
         }
-        Ok(Self { stream_id, writer, ..self })
+        Ok(Self { stream_id, identity, ..self })
     }
 
     /// Returns the settings with which the request creates its stream, if the basin and the client allow that.
@@ -135,6 +136,9 @@ pub(crate) async fn append_batch(
     conditions: AppendConditions,
 ) -> Result<Acknowledged, ApiError> {
     admit_batch(worker, options.access, basin, stream, &batch)?;
+    if !worker.services.knows_features_of(&options.identity) {
+        Box::pin(worker.services.require_features_of(&options.identity)).await?;
+    }
     let metered_bytes = batch.metered_bytes().into();
     let target = worker.services.router.target(basin, stream.clone());
     let appended = if options.stream_id == 0 {
@@ -162,7 +166,7 @@ fn admit_batch(
         .admit(&worker.rate_limiter.keys(access, &basin.name, stream), batch.metered_bytes().into())?)
 }
 
-/// Counts a stored batch in the metrics and the usage meters.
+/// Counts an acknowledgement in the metrics, and in the usage meters unless it is that of a repeat.
 fn record_append(
     worker: &Worker,
     connection: &ClientConnection,
@@ -171,9 +175,11 @@ fn record_append(
     appended: Appended,
     metered_bytes: u64,
 ) -> Acknowledged {
-    let stream = MeteredStream::new(basin_id, source.stream);
-    let minutes = &connection.metered_minutes;
-    worker.services.meters.record_append(basin_id, source.basin, minutes, stream, &appended, metered_bytes);
+    if !appended.is_repeat {
+        let stream = MeteredStream::new(basin_id, source.stream);
+        let minutes = &connection.metered_minutes;
+        worker.services.meters.record_append(basin_id, source.basin, minutes, stream, &appended, metered_bytes);
+    }
     Acknowledged { timing: worker.record_append(&appended, source), appended }
 }
 
@@ -194,7 +200,7 @@ async fn append_by_id(
     let client = options.shard_client(worker);
     // A lookup costs a `ReadIndex` round, and no cache holds a million streams. The shard can do without one, unless
     // the worker must encrypt.
-    let can_skip_lookup = options.writer.is_some() && !encryption::has_key(options.headers);
+    let can_skip_lookup = options.identity.writer.is_some() && !encryption::has_key(options.headers);
     let stream = match generation_in(target.group, options.stream_id).filter(|_| can_skip_lookup) {
         Some(generation) => SessionStream::unencrypted(target.with_generation(generation), options.headers),
         None => {
@@ -203,14 +209,17 @@ async fn append_by_id(
             SessionStream::new(resolved, options.headers)?
         }
     };
+    let identity = authorize_identity(options.identity, options.access, &stream.target);
     let append = if stream.is_slow_to_prepare(&batch) {
         let stream = stream.clone();
-        let writer = options.writer;
-        Box::pin(offload(options.job_queue(&stream.target), move || stream.prepare(batch, conditions, writer))).await?
+        Box::pin(offload(options.job_queue(&stream.target), move || stream.prepare(batch, conditions, identity)))
+            .await?
     } else {
-        stream.prepare(batch, conditions, options.writer)?
+        stream.prepare(batch, conditions, identity)?
     };
-    expect_appended(client.request(append).await?, options.headers, || stream.target)
+    let outcome = client.request(append).await;
+    let outcome = outcome.map_err(|failure| append_error(worker, options.access, &stream.target, failure))?;
+    expect_appended(outcome, options.headers, || stream.target)
 }
 
 /// Returns the acknowledgement of an append to a stream that was named by its ID.
@@ -256,8 +265,9 @@ async fn append_with_cipher(
     if !encryption::has_key(headers) && create.as_ref().is_none_or(|spec| spec.cipher.is_none()) {
         // Without a key there is only one attempt, so the batch need not be cloned.
         let AppendConditions { match_seq_num, fencing_token } = conditions;
-        let append = Append { match_seq_num, fencing_token, create, ..Append::new(target.clone(), batch) };
-        match client.request(append).await? {
+        let identity = authorize_identity(options.identity, options.access, &target).boxed();
+        let append = Append { match_seq_num, fencing_token, create, identity, ..Append::new(target.clone(), batch) };
+        match client.request(append).await.map_err(|failure| append_error(worker, options.access, &target, failure))? {
             AppendOutcome::Appended(appended) => return Ok(appended),
             AppendOutcome::CipherMismatch(stream, cipher) => {
                 encryption::record_cipher(headers, cipher, &target, stream)?;
@@ -292,18 +302,21 @@ async fn find_cipher_and_append(
         };
         encryption::check_key_is_used(options.headers, cipher)?;
         let mut batch = batch.clone();
+        let mut identity = authorize_identity(options.identity, options.access, &target);
         if let Some(record_cipher) = encryption::record_cipher(headers, cipher, &target, stream)? {
+            identity = record_cipher.hide_fingerprints(identity);
             let is_slow = record_cipher.is_slow_to_encrypt(&batch);
             batch =
                 offload_if(is_slow, options.job_queue(&target), move || record_cipher.encrypt_batch(&batch)).await?;
         }
         // An encrypted batch is bound to this stream's ID. A plaintext batch may go to any stream with the name.
         let stream_id = cipher.map(|_| stream);
-        let target = Target { stream_id, ..target.clone() };
-        let target = if stream_id.is_some() { location.redirect(target) } else { target };
+        let bound = Target { stream_id, ..target.clone() };
+        let bound = if stream_id.is_some() { location.redirect(bound) } else { bound };
         let fencing_token = fencing_token.clone();
         let create = create.clone();
-        let append = Append { match_seq_num, fencing_token, create, ..Append::new(target, batch) };
+        let identity = identity.boxed();
+        let append = Append { match_seq_num, fencing_token, create, identity, ..Append::new(bound, batch) };
         match client.request_and_locate(append).await {
             Ok((AppendOutcome::Appended(appended), _)) => return Ok(appended),
             Ok((AppendOutcome::CipherMismatch(stream, cipher), new_location)) => {
@@ -311,7 +324,7 @@ async fn find_cipher_and_append(
             }
             // The stream was deleted, and a new stream may have taken its name.
             Err(Failure::Rejected(Rejected::StreamNotFound(..))) if stream_id.is_some() => resolved = None,
-            Err(failure) => return Err(failure.into()),
+            Err(failure) => return Err(append_error(worker, options.access, &target, failure)),
         }
     }
     Err(Failure::from(Unavailable::Conflict).into())

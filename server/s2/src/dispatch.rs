@@ -41,7 +41,7 @@ use crate::limits::{
 };
 use crate::read::check_may_create;
 use crate::request_body::RequestBody;
-use crate::response::{self, HttpResponse, header};
+use crate::response::{self, FEATURE_LEVEL, HttpResponse, header};
 use crate::route::{AdminRoute, Route, SystemRoute};
 use crate::{grpc, operation};
 
@@ -268,6 +268,7 @@ async fn route_request(
         | Route::Description(_)
         | Route::Incarnation(..)
         | Route::Locate(_)
+        | Route::ClearEpoch(_)
         | Route::Usage(..)
         | Route::RateLimits
         | Route::Locations
@@ -379,6 +380,7 @@ async fn serve_v1(
         | Route::Description(_)
         | Route::Incarnation(..)
         | Route::Locate(_)
+        | Route::ClearEpoch(_)
         | Route::Usage(..)
         | Route::RateLimits
         | Route::Locations
@@ -420,6 +422,7 @@ fn authorize_names(access: &Access, parts: &Parts, route: &Route<'_>) -> Result<
         | Route::Stream(segment)
         | Route::Lease(segment)
         | Route::Locate(segment)
+        | Route::ClearEpoch(segment)
         | Route::Incarnation(segment, _)
         | Route::Description(segment) => {
             let stream = stream(segment)?;
@@ -499,10 +502,14 @@ async fn serve_system_route(
         }
         SystemRoute::Health | SystemRoute::Ready => {
             let conditions: String = worker.health.conditions().into_iter().map(|line| format!("\n{line}")).collect();
-            match worker.health.readiness.check() {
+            let mut response = match worker.health.readiness.check() {
                 Ok(()) => text(format!("OK{conditions}")),
                 Err(reason) => unavailable(format!("{reason}{conditions}\n")),
+            };
+            if route == SystemRoute::Health {
+                response.headers_mut().insert(FEATURE_LEVEL, worker.services.feature_level().0.into());
             }
+            response
         }
         SystemRoute::CaughtUp => {
             let scope = CaughtUpScope::from_query(parts.uri.query())?;
@@ -633,6 +640,7 @@ async fn serve_control_plane(
             | Route::Description(_)
             | Route::Incarnation(..)
             | Route::Locate(_)
+            | Route::ClearEpoch(_)
     );
     if !is_in_basin && !metered.is_extension() {
         worker.services.meters.record_account(Meter::operation(metered));
@@ -660,6 +668,9 @@ async fn serve_control_plane(
         Route::ConsumerStreams(segment) => Box::pin(request.consumer_streams(&*resolve_basin()?, segment)).await,
         Route::ConsumerSeek(segment) => Box::pin(request.seek(&*resolve_basin()?, segment)).await,
         Route::Locate(_) => Box::pin(request.locate(&*resolve_basin()?, stream.expect("the route has a stream"))).await,
+        Route::ClearEpoch(_) => {
+            Box::pin(request.clear_epoch(&*resolve_basin()?, stream.expect("the route has a stream"))).await
+        }
         Route::ConsumerCommit(segment) => Box::pin(request.commit(&*resolve_basin()?, segment)).await,
         Route::AccessTokens if parts.method == Method::GET => request.list_tokens().await,
         Route::AccessTokens => request.issue_token().await,

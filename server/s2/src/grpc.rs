@@ -14,6 +14,7 @@ mod append_many;
 pub(crate) mod append_start;
 pub(crate) mod body;
 pub(crate) mod control;
+mod epoch;
 pub(crate) mod lease;
 mod message_reader;
 mod records;
@@ -75,7 +76,8 @@ pub(crate) fn is_call(parts: &Parts) -> bool {
 /// Returns the response that refuses a call before it has any effect, or `None` if the request is not a gRPC call.
 #[must_use]
 pub fn refusal<B: Default>(parts: &Parts, error: &ApiError) -> Option<Response<B>> {
-    is_call(parts).then(|| CallError::from(error.clone()).without_effect().to_response().map(|_| B::default()))
+    let respond = || CallError::from(error.clone()).without_effect().to_response(&parts.headers);
+    is_call(parts).then(|| respond().map(|_| B::default()))
 }
 
 /// The context of one gRPC call.
@@ -122,26 +124,30 @@ pub(crate) async fn serve(
     let row = rpc.map_or(GRPC_OTHER_ROW, Rpc::metrics_row);
     stalls::set_request(RequestKind::Route(row));
     if let Err(error) = worker.origin_policy.check(parts) {
-        return with_metrics_labels(row, Err(error.into()));
+        return with_metrics_labels(row, parts, Err(error.into()));
     }
     let Some(rpc) = rpc else {
         let result = tonic_services::serve(worker, tonic_services, connection, parts, body).await;
-        return with_metrics_labels(row, result);
+        return with_metrics_labels(row, parts, result);
     };
-    with_metrics_labels(row, handle_call(worker, routes, connection, parts, body, rpc).await)
+    with_metrics_labels(row, parts, handle_call(worker, routes, connection, parts, body, rpc).await)
 }
 
 /// Rejects a call that the memory budget cannot admit.
 pub(crate) fn reject_call(parts: &Parts, body: RequestBody, error: ApiError) -> (usize, u16, HttpResponse) {
     drop(body);
     let row = Rpc::parse(parts.uri.path()).map_or(GRPC_OTHER_ROW, Rpc::metrics_row);
-    with_metrics_labels(row, Err(error.into()))
+    with_metrics_labels(row, parts, Err(error.into()))
 }
 
-fn with_metrics_labels(row: usize, result: Result<HttpResponse, CallError>) -> (usize, u16, HttpResponse) {
+fn with_metrics_labels(
+    row: usize,
+    parts: &Parts,
+    result: Result<HttpResponse, CallError>,
+) -> (usize, u16, HttpResponse) {
     match result {
         Ok(response) => (row, 200, response),
-        Err(error) => (row, error.http_status, error.to_response()),
+        Err(error) => (row, error.http_status, error.to_response(&parts.headers)),
     }
 }
 
@@ -314,7 +320,7 @@ impl GrpcCall<'_> {
         let _charge = (rpc != Rpc::AcquireLease).then_some(charge);
         // The rarer calls are boxed, because the future of every call has the size of the largest.
         match rpc {
-            Rpc::Append => self.append(bytes).await,
+            Rpc::Append | Rpc::AppendOnce => self.append(rpc, bytes).await,
             Rpc::AppendSession | Rpc::AppendMany => unreachable!("a client-streaming call has no single message"),
             Rpc::Read => self.read(bytes).await,
             Rpc::ReadSession => self.read_session(bytes).await,
@@ -325,6 +331,7 @@ impl GrpcCall<'_> {
             Rpc::RenewLease => self.renew_lease(bytes).await,
             Rpc::ReleaseLease => self.release_lease(bytes).await,
             Rpc::GetLease => self.get_lease(bytes).await,
+            Rpc::ClearEpoch => Box::pin(self.clear_epoch(bytes)).await,
             Rpc::Subscribe => Box::pin(self.subscribe(bytes)).await,
             Rpc::Commit => Box::pin(self.commit(bytes)).await,
             Rpc::Control(rpc) => Box::pin(self.control(rpc, bytes)).await,

@@ -7,6 +7,7 @@ pub(crate) mod backup;
 mod console;
 mod consumers;
 pub mod control;
+mod epoch;
 mod grants;
 pub(crate) mod lease;
 pub(crate) mod network_policies;

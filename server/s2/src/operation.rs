@@ -30,7 +30,7 @@ pub fn required_operations(route: &Route<'_>, method: &Method) -> &'static [Oper
         (Route::Stream(_) | Route::Incarnation(..), _) => &[DeleteStream],
         (Route::Records(_), &Method::POST) | (Route::LegacyAppend(..) | Route::AppendMany, _) => &[Append, Trim, Fence],
         (Route::Lease(_), &Method::GET) => &[CheckTail, Fence],
-        (Route::Lease(_), _) => &[Fence],
+        (Route::Lease(_) | Route::ClearEpoch(_), _) => &[Fence],
         (Route::Records(_), _) => &[Read],
         (Route::Tail(_), _) => &[CheckTail],
         (Route::Consumers | Route::Consumer(_), &Method::GET) => &[Consume, ManageConsumers],

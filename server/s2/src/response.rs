@@ -21,11 +21,15 @@ use crate::response_body::{ResponseBody, ResponseContent};
 /// An HTTP response.
 pub type HttpResponse = Response<ResponseBody>;
 
+/// The header of `/health` from which a client learns which fields every node of the cluster knows.
+pub(crate) const FEATURE_LEVEL: &str = "millrace-feature-level";
+
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const RETRY_AFTER_MS: HeaderName = HeaderName::from_static("retry-after-ms");
 /// Response headers that browsers may read in addition to the CORS-safelisted ones.
 const EXPOSED_HEADERS: HeaderValue = HeaderValue::from_static(
-    "s2-provision-result, retry-after-ms, content-encoding, millrace-stream-id, millrace-incomplete, server-timing",
+    "s2-provision-result, retry-after-ms, content-encoding, millrace-stream-id, millrace-incomplete, server-timing, \
+     millrace-feature-level",
 );
 /// Time for which browsers may cache a preflight response, in seconds.
 const PREFLIGHT_SECS: HeaderValue = HeaderValue::from_static("3600");

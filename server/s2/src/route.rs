@@ -34,6 +34,8 @@ pub enum Route<'a> {
     Tail(&'a str),
     /// `/v1/streams/{stream}/lease`
     Lease(&'a str),
+    /// `/v1/streams/{stream}/epoch/clear`
+    ClearEpoch(&'a str),
     /// `/v1/streams/{stream}/description`
     Description(&'a str),
     /// `/v1/streams/{stream}/locate`
@@ -175,6 +177,7 @@ impl<'a> Route<'a> {
             ("streams", [Some(stream), Some("records"), None, None]) => Some(Self::Records(stream)),
             ("streams", [Some(stream), Some("records"), Some("tail"), None]) => Some(Self::Tail(stream)),
             ("streams", [Some(stream), Some("lease"), None, None]) => Some(Self::Lease(stream)),
+            ("streams", [Some(stream), Some("epoch"), Some("clear"), None]) => Some(Self::ClearEpoch(stream)),
             ("streams", [Some(stream), Some("description"), None, None]) => Some(Self::Description(stream)),
             ("streams", [Some(stream), Some("locate"), None, None]) => Some(Self::Locate(stream)),
             ("streams", [Some(stream), Some("incarnations"), Some(time), None]) => {
@@ -232,6 +235,7 @@ impl<'a> Route<'a> {
             | Self::Backup
             | Self::Restore
             | Self::Locate(_)
+            | Self::ClearEpoch(_)
             | Self::ConsumerCommit(_)
             | Self::ConsumerSeek(_) => "POST",
         }
@@ -262,7 +266,8 @@ impl<'a> Route<'a> {
             Self::Stream(_) => Route::Records("{stream}"),
             Self::Records(_) => Route::Tail("{stream}"),
             Self::Tail(_) => Route::Lease("{stream}"),
-            Self::Lease(_) => Route::Description("{stream}"),
+            Self::Lease(_) => Route::ClearEpoch("{stream}"),
+            Self::ClearEpoch(_) => Route::Description("{stream}"),
             Self::Description(_) => Route::Incarnation("{stream}", "{created_at}"),
             Self::Incarnation(..) => Route::Locate("{stream}"),
             Self::Locate(_) => Route::AppendMany,
@@ -310,7 +315,7 @@ impl<'a> Route<'a> {
             Self::Usage(..) => 11,
             Self::Locations => 12,
             Self::DefaultLocation => 13,
-            Self::Lease(_) => 17,
+            Self::Lease(_) | Self::ClearEpoch(_) => 17,
             Self::System(SystemRoute::OpenApi) => 18,
             Self::System(SystemRoute::Root) => 20,
             Self::System(SystemRoute::Live) => 21,

@@ -96,6 +96,8 @@ pub struct WorkerMetrics {
     rate_limit_waits_total: ByLimit,
     /// Acknowledged appends of all protocols.
     pub appends_total: Counter,
+    /// Appends over HTTP or gRPC that were rejected because their epoch was too low or absent.
+    pub epoch_mismatches_total: Counter,
     /// Open client connections.
     pub connections: Counter,
     /// Client connections accepted since start-up.
@@ -139,6 +141,7 @@ impl Default for WorkerMetrics {
             rate_limited_total: Default::default(),
             rate_limit_waits_total: Default::default(),
             appends_total: Counter::default(),
+            epoch_mismatches_total: Counter::default(),
             connections: Counter::default(),
             connections_total: Counter::default(),
             connections_rejected_total: Counter::default(),

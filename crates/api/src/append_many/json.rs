@@ -46,7 +46,12 @@ pub fn put_result(response: &mut Vec<u8>, id: u64, result: Result<EntryOutput, E
     json.raw(r#"{"id":"#).number(id);
     match result {
         Ok(EntryOutput::Ack(ack)) => {
-            let ack = AppendAck { start: position(ack.start), end: position(ack.end), tail: position(ack.tail) };
+            let ack = AppendAck {
+                start: position(ack.start),
+                end: position(ack.end),
+                tail: position(ack.tail),
+                is_repeat: ack.is_repeat,
+            };
             json.raw(r#","ack":"#).raw(&append_ack(&ack));
         }
         Ok(EntryOutput::Location(location)) => {

@@ -7,12 +7,11 @@ use model::Batch;
 use model::limits::{BATCH_METERED_BYTES_MAX, BATCH_RECORDS_MAX};
 use model::record::TOO_MANY_RECORDS;
 use model::varint::{Fields, Malformed, Value};
-use model::writer::AppendWriter;
 
 use super::strict::unknown_field;
 use super::{invalid, v1};
 use crate::status::{ApiError, Code};
-use crate::writer::{JsonId, SentWriter, WriterFields};
+use crate::writer::{BatchIdentity, JsonId, SentFields, SentWriter, WriterFields};
 use crate::{AppendAck, AppendConditions, proto};
 
 /// A decoded `AppendRequest`.
@@ -24,8 +23,8 @@ pub struct AppendInput {
     pub batch: Batch,
     /// The preconditions of the append.
     pub conditions: AppendConditions,
-    /// Identifies the batch, if the append is idempotent.
-    pub writer: Option<AppendWriter>,
+    /// The writer, the idempotency key and the epoch.
+    pub identity: BatchIdentity,
 }
 
 /// The fields of an `AppendRequest` that name its stream. Those that were omitted are empty or 0.
@@ -59,8 +58,7 @@ pub fn append_request(message: &Bytes) -> Result<AppendInput, ApiError> {
     let mut headers_count = 0;
     let mut basin: &[u8] = &[];
     let mut stream: &[u8] = &[];
-    let mut stream_id = 0;
-    let mut writer = None::<v1::Writer>;
+    let mut extensions = Extensions::default();
     for field in Fields::new(message) {
         match field? {
             (1, Value::Bytes(..)) if records_count == BATCH_RECORDS_MAX => return Err(invalid(TOO_MANY_RECORDS)),
@@ -71,34 +69,58 @@ pub fn append_request(message: &Bytes) -> Result<AppendInput, ApiError> {
             (2 | 3, _) => {}
             (16, Value::Bytes(name, _)) => basin = name,
             (17, Value::Bytes(name, _)) => stream = name,
-            (18, Value::Varint(id)) => stream_id = id,
-            (19, Value::Bytes(bytes, _)) => merge_writer(writer.get_or_insert_default(), bytes)?,
-            (1 | 16..=19, _) => return Err(Malformed.into()),
+            (1 | 16 | 17, _) => return Err(Malformed.into()),
+            (number @ 18..=21, value) => extensions.merge(number, value)?,
             (number, _) => return Err(unknown_field("AppendRequest", number)),
         }
     }
     let (batch, conditions) = proto::append_input(message.clone())?;
-    let WriterFields { writer, .. } = WriterFields::new(stream_id, writer.map(sent_writer), &batch)?;
+    let WriterFields { stream_id, identity } = extensions.check(&batch)?;
     let destination = Destination { basin: text(basin)?, stream: text(stream)?, stream_id };
-    Ok(AppendInput { destination, batch, conditions, writer })
+    Ok(AppendInput { destination, batch, conditions, identity })
 }
 
-/// Decodes the fields `stream_id` and `writer` of an `AppendRequest`, in a message of the HTTP API that has `batch`.
+/// Decodes the fields 18 to 21 of an `AppendRequest`, in a message of the HTTP API that has `batch`.
 ///
 /// # Errors
 ///
 /// 400 `bad_proto` if a field is malformed, or 422 `invalid` if it is out of range.
 pub fn writer_fields(message: &[u8], batch: &Batch) -> Result<WriterFields, ApiError> {
-    let mut stream_id = 0;
-    let mut writer = None::<v1::Writer>;
+    let mut extensions = Extensions::default();
     for field in Fields::new(message) {
-        match field? {
-            (18, Value::Varint(id)) => stream_id = id,
-            (19, Value::Bytes(bytes, _)) => merge_writer(writer.get_or_insert_default(), bytes)?,
-            _ => {}
+        if let (number @ 18..=21, value) = field? {
+            extensions.merge(number, value)?;
         }
     }
-    WriterFields::new(stream_id, writer.map(sent_writer), batch)
+    extensions.check(batch)
+}
+
+/// The fields 18 to 21, which both protocols have.
+#[derive(Default)]
+struct Extensions<'a> {
+    stream_id: u64,
+    writer: Option<v1::Writer>,
+    idempotency_key: &'a [u8],
+    epoch: u64,
+}
+
+impl<'a> Extensions<'a> {
+    fn merge(&mut self, number: u32, value: Value<'a>) -> Result<(), ApiError> {
+        match (number, value) {
+            (18, Value::Varint(id)) => self.stream_id = id,
+            (19, Value::Bytes(bytes, _)) => merge_writer(self.writer.get_or_insert_default(), bytes)?,
+            (20, Value::Bytes(key, _)) => self.idempotency_key = key,
+            (21, Value::Varint(epoch)) => self.epoch = epoch,
+            _ => return Err(Malformed.into()),
+        }
+        Ok(())
+    }
+
+    fn check(self, batch: &Batch) -> Result<WriterFields, ApiError> {
+        let Self { stream_id, writer, idempotency_key, epoch } = self;
+        let idempotency_key = (!idempotency_key.is_empty()).then(|| utf8(idempotency_key)).transpose()?;
+        WriterFields::new(SentFields { stream_id, writer: writer.map(sent_writer), idempotency_key, epoch }, batch)
+    }
 }
 
 const fn sent_writer(v1::Writer { id, batch_num, unacknowledged, known_tail }: v1::Writer) -> SentWriter {
@@ -115,6 +137,7 @@ pub fn append_response(ack: &AppendAck, leader: String, worker_hint: Option<v1::
         leader,
         worker_hint,
         timing: None,
+        is_repeat: ack.is_repeat,
     }
 }
 
@@ -156,7 +179,11 @@ fn merge_writer(writer: &mut v1::Writer, bytes: &[u8]) -> Result<(), ApiError> {
 }
 
 pub(crate) fn text(bytes: &[u8]) -> Result<String, ApiError> {
-    String::from_utf8(bytes.to_vec())
+    utf8(bytes).map(str::to_owned)
+}
+
+fn utf8(bytes: &[u8]) -> Result<&str, ApiError> {
+    std::str::from_utf8(bytes)
         .map_err(|_| ApiError::new(Code::BadProto, "failed to decode Protobuf message: a string is not UTF-8"))
 }
 

@@ -1,6 +1,7 @@
 //! Checks that in-place decoding agrees with prost.
 
-use model::Position;
+use model::writer::AppendWriter;
+use model::{Epoch, IdempotencyKey, Position};
 use proptest::prelude::*;
 use prost::Message as _;
 
@@ -19,7 +20,7 @@ fn decode(message: Vec<u8>) -> Result<AppendInput, ApiError> {
 }
 
 fn to_message(input: AppendInput) -> AppendRequest {
-    let AppendInput { destination: Destination { basin, stream, stream_id }, batch, conditions, writer } = input;
+    let AppendInput { destination: Destination { basin, stream, stream_id }, batch, conditions, identity } = input;
     let bytes = batch.bytes();
     let header = |(name, value): (&[u8], &[u8])| Header { name: name.to_vec().into(), value: value.to_vec().into() };
     let records = batch.records().iter().map(|record| Record {
@@ -30,13 +31,16 @@ fn to_message(input: AppendInput) -> AppendRequest {
     let records = records.collect();
     let match_seq_num = conditions.match_seq_num;
     let fencing_token = conditions.fencing_token.map(|token| token.as_str().to_owned());
-    let writer = writer.map(|AppendWriter { tag, known_tail }| Writer {
+    let writer = identity.writer.map(|AppendWriter { tag, known_tail }| Writer {
         id: tag.id(),
         batch_num: tag.batch_num(),
         unacknowledged: tag.batch_num() - tag.first_unacknowledged(),
         known_tail,
     });
-    AppendRequest { records, match_seq_num, fencing_token, basin, stream, stream_id, writer }
+    let epoch = identity.epoch.map_or(0, Epoch::get);
+    // Only the hash of a key is kept.
+    let idempotency_key = String::new();
+    AppendRequest { records, match_seq_num, fencing_token, basin, stream, stream_id, writer, idempotency_key, epoch }
 }
 
 fn records() -> impl Strategy<Value = Vec<Record>> {
@@ -61,10 +65,16 @@ proptest! {
     fn in_place_decoding_matches_prost(
         records in records(), match_seq_num in any::<Option<u64>>(), fencing_token in prop::option::of("[a-z]{0,36}"),
         basin in "[a-z]{0,20}", stream in "[a-z/]{0,20}", stream_id in any::<u64>(),
-        writer in prop::option::of(writers()),
+        writer in prop::option::of(writers()), idempotency_key in ".{0,32}", epoch in 0..=Epoch::VALUE_MAX,
     ) {
-        let request = AppendRequest { records, match_seq_num, fencing_token, basin, stream, stream_id, writer };
-        prop_assert_eq!(to_message(decode(request.encode_to_vec()).expect("valid")), request);
+        let key = IdempotencyKey::new(idempotency_key.as_bytes()).ok();
+        let request = AppendRequest {
+            records, match_seq_num, fencing_token, basin, stream, stream_id, writer, idempotency_key, epoch,
+        };
+        let input = decode(request.encode_to_vec()).expect("valid");
+        prop_assert_eq!(input.identity.key.map(|keyed| keyed.key), key);
+        prop_assert_eq!(writer_fields(&request.encode_to_vec(), &input.batch).expect("valid").identity, input.identity);
+        prop_assert_eq!(to_message(input), AppendRequest { idempotency_key: String::new(), ..request });
     }
 
     #[test]
@@ -99,6 +109,12 @@ fn invalid_requests_have_descriptive_errors() {
         (with_suffix(b"\x9a\x01\x02\x28\x01"), "unknown field 5 in Writer"),
         (with_suffix(b"\x8a\x01\x01\xff"), "UTF-8"),
         (with_suffix(b"\x98\x01\x01"), "wrong type"),
+        (with_suffix(b"\xa0\x01\x01"), "wrong type"),
+        (with_suffix(b"\xa2\x01\x01\xff"), "UTF-8"),
+        (with_suffix(b"\xaa\x01\x00"), "wrong type"),
+        (with_suffix(b"\xb0\x01\x01"), "unknown field 22 in AppendRequest"),
+        (AppendRequest { idempotency_key: "k".repeat(129), ..one_record() }.encode_to_vec(), "1 to 128 bytes"),
+        (AppendRequest { epoch: 1 << 53, ..one_record() }.encode_to_vec(), "less than 2^53"),
         (with_writer(0, 0, 0), "must not be 0"),
         (with_writer(1, 100, 64), "unacknowledged"),
         (with_writer(1, 2, 3), "unacknowledged"),
@@ -111,7 +127,7 @@ fn invalid_requests_have_descriptive_errors() {
 #[test]
 fn a_response_is_also_an_ack_of_the_http_api() {
     let at = |seq_num, timestamp| Position { seq_num, timestamp };
-    let ack = AppendAck { start: at(0, 2), end: at(3, 4), tail: at(5, 6) };
+    let ack = AppendAck { start: at(0, 2), end: at(3, 4), tail: at(5, 6), is_repeat: true };
     let framed = crate::grpc::frame::OutgoingMessage::encode(&append_response(&ack, "node:1".to_owned(), None))
         .into_frame(&mut Compressor::new(Compression::None));
     assert_eq!(proto::decode_append_ack(&framed[HEAD_BYTES..]), Ok(ack));

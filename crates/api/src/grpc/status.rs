@@ -68,6 +68,17 @@ impl Status {
         self
     }
 
+    /// Returns the value of `grpc-retry-pushback-ms` for a call that has already failed `previous_attempts` times: the
+    /// delay before the next attempt, or -1 if the error is final.
+    ///
+    /// The value replaces the exponential backoff of the client's retry policy (gRFC A6), so it must grow itself.
+    #[must_use]
+    pub fn pushback_ms(&self, previous_attempts: u32) -> i32 {
+        let Some(detail) = self.detail.as_ref().filter(|detail| detail.retryable) else { return -1 };
+        let backoff_ms = PUSHBACK_MS.get(previous_attempts as usize).unwrap_or(&PUSHBACK_MS_MAX);
+        detail.retry_after_ms.max(*backoff_ms).try_into().unwrap_or(i32::MAX)
+    }
+
     /// Returns the value of `grpc-message`, which percent-encodes everything except printable ASCII.
     #[must_use]
     pub fn message_header(&self) -> String {
@@ -88,6 +99,9 @@ impl From<&ApiError> for Status {
     fn from(error: &ApiError) -> Self {
         let mut status = match &error.body {
             ErrorBody::Coded(code, message) => Self::new(status_code(*code), code.as_str(), message),
+            ErrorBody::EpochMismatch { epoch, message } => {
+                Self::new(status_code(Code::EpochMismatch), error.label(), message).with_cause(Cause::Epoch(*epoch))
+            }
             ErrorBody::FencingTokenMismatch(token) => {
                 let message = format!("fencing token mismatch: the current token is `{token}`", token = token.as_str());
                 Self::new(StatusCode::FailedPrecondition, error.label(), message)
@@ -162,8 +176,10 @@ const fn status_code(code: Code) -> StatusCode {
         | Code::BadProto
         | Code::BadQuery
         | Code::DecryptionFailed
+        | Code::IdempotencyKeyConflict
         | Code::Invalid => StatusCode::InvalidArgument,
         Code::BasinDeletionPending
+        | Code::EpochMismatch
         | Code::LeaseHeld
         | Code::NetworkPolicyInUse
         | Code::OutcomeUnknown
@@ -195,6 +211,10 @@ struct RpcStatus {
     details: Vec<prost_types::Any>,
 }
 
+/// The delays after the first attempts of a call. A client makes at most five, which must outlast a failover.
+const PUSHBACK_MS: [u32; 3] = [100, 400, 1600];
+/// The delay after any later attempt.
+const PUSHBACK_MS_MAX: u32 = 5000;
 const DETAIL_URL: &str = "type.googleapis.com/millrace.v1.ErrorDetail";
 const ESCAPED_IN_MESSAGES: &AsciiSet = &CONTROLS.add(b'%');
 
@@ -232,6 +252,7 @@ mod tests {
     fn no_effect_follows_the_outcome_of_a_failure() {
         for unavailable in [
             Unavailable::Busy { retry_after_ms: 5 },
+            Unavailable::TooManyKeys,
             Unavailable::LogFull,
             Unavailable::TierBehind,
             Unavailable::TokensStale,
@@ -247,6 +268,17 @@ mod tests {
             let detail = Status::from(&ApiError::from(unavailable)).detail.expect("every error has a detail");
             assert_eq!((detail.no_effect, detail.retryable), (no_effect, true), "{}", detail.code);
         }
+    }
+
+    #[test]
+    fn pushback_grows_with_each_attempt_and_is_negative_for_a_final_error() {
+        let delays =
+            |error: ApiError| [0, 1, 2, 3, u32::MAX].map(|attempts| Status::from(&error).pushback_ms(attempts));
+        assert_eq!(delays(Unavailable::LeaderUnreachable.into()), [100, 400, 1600, 5000, 5000]);
+        assert_eq!(delays(Unavailable::Busy { retry_after_ms: 1000 }.into()), [1000, 1000, 1600, 5000, 5000]);
+        assert_eq!(delays(Unavailable::Busy { retry_after_ms: u32::MAX }.into()), [i32::MAX; 5]);
+        assert_eq!(delays(ErrorBody::SeqNumMismatch(3).into()), [-1; 5]);
+        assert_eq!(delays(ApiError::new(Code::Other, "why")), [-1; 5]);
     }
 
     #[test]

@@ -19,7 +19,7 @@ use super::strict::{FieldNames, skip_unknown_field};
 use crate::json_writer::Format;
 use crate::schema::{self, fencing_token, list_of, nullable, object, text, with_optional, without_unknown_fields};
 use crate::status::{ApiError, Code};
-use crate::writer::{JsonId, SentWriter, WriterFields};
+use crate::writer::{JsonId, SentFields, SentWriter, WriterFields};
 use crate::{AppendConditions, proto};
 
 /// Decodes an `AppendInput`.
@@ -53,11 +53,21 @@ pub(super) enum AppendSyntax {
 impl AppendSyntax {
     const fn field_names(self) -> FieldNames {
         match self {
-            Self::Standard => &["records", "match_seq_num", "fencing_token", "stream_id", "writer"],
-            Self::Legacy => &["records", "match_seq_num", "fencing_token", "latest_seq_num"],
-            Self::Multiplexed => {
-                &["records", "match_seq_num", "fencing_token", "stream_id", "writer", "timeout_ms", "traceparent"]
+            Self::Standard => {
+                &["records", "match_seq_num", "fencing_token", "stream_id", "writer", "idempotency_key", "epoch"]
             }
+            Self::Legacy => &["records", "match_seq_num", "fencing_token", "latest_seq_num"],
+            Self::Multiplexed => &[
+                "records",
+                "match_seq_num",
+                "fencing_token",
+                "stream_id",
+                "writer",
+                "idempotency_key",
+                "epoch",
+                "timeout_ms",
+                "traceparent",
+            ],
         }
     }
 }
@@ -78,6 +88,8 @@ pub(super) fn decode_input(
         invalid: None,
         stream_id: None,
         writer: None,
+        idempotency_key: None,
+        epoch: None,
     };
     let mut json = serde_json::Deserializer::from_slice(super::without_byte_order_mark(body)?);
     let conditions =
@@ -94,8 +106,13 @@ pub(super) fn decode_input(
         builder.push(timestamp, headers, body)?;
     }
     let batch = builder.finish()?;
-    let stream_id = sink.stream_id.flatten().map_or(0, |id| id.0);
-    let fields = WriterFields::new(stream_id, sink.writer.flatten().map(|Object(writer)| writer), &batch)?;
+    let sent = SentFields {
+        stream_id: sink.stream_id.flatten().map_or(0, |id| id.0),
+        writer: sink.writer.flatten().map(|Object(writer)| writer),
+        idempotency_key: sink.idempotency_key.as_ref().and_then(Option::as_deref),
+        epoch: sink.epoch.flatten().unwrap_or(0),
+    };
+    let fields = WriterFields::new(sent, &batch)?;
     Ok((batch, conditions, fields))
 }
 
@@ -178,6 +195,8 @@ struct BatchSink {
     /// The values of the keys with these names, if they have occurred. They may be null.
     stream_id: Option<Option<JsonId>>,
     writer: Option<Option<Object<SentWriter>>>,
+    idempotency_key: Option<Option<String>>,
+    epoch: Option<Option<u64>>,
 }
 
 impl BatchSink {
@@ -218,6 +237,8 @@ enum InputKey {
     LatestSeqNum,
     StreamId,
     Writer,
+    IdempotencyKey,
+    Epoch,
     TimeoutMs,
     Traceparent,
     Other(String),
@@ -249,6 +270,8 @@ impl<'de> Visitor<'de> for InputVisitor<'_> {
                 InputKey::FencingToken => next_value_once(&mut fencing_token, "fencing_token", &mut map)?,
                 InputKey::StreamId => next_value_once(&mut self.0.stream_id, "stream_id", &mut map)?,
                 InputKey::Writer => next_value_once(&mut self.0.writer, "writer", &mut map)?,
+                InputKey::IdempotencyKey => next_value_once(&mut self.0.idempotency_key, "idempotency_key", &mut map)?,
+                InputKey::Epoch => next_value_once(&mut self.0.epoch, "epoch", &mut map)?,
                 InputKey::LatestSeqNum if syntax == AppendSyntax::Legacy => {
                     next_value_once(&mut latest_seq_num, "latest_seq_num", &mut map)?
                 }

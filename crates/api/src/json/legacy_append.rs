@@ -110,7 +110,7 @@ mod tests {
     #[test]
     fn response_lists_the_sequence_number_of_each_record() {
         let at = |seq_num| Position { seq_num, timestamp: 7 };
-        let ack = |start, end| legacy_append_ack(&AppendAck { start: at(start), end: at(end), tail: at(99) });
+        let ack = |start, end| legacy_append_ack(&AppendAck { start: at(start), end: at(end), ..AppendAck::default() });
         assert_eq!(ack(42, 43), r#"{"seq_nums":[42],"latest_seq_num":42}"#);
         assert_eq!(ack(0, 3), r#"{"seq_nums":[0,1,2],"latest_seq_num":2}"#);
     }

@@ -15,7 +15,8 @@ pub fn append_ack(ack: &AppendAck) -> String {
     let mut json = JsonWriter::new();
     json.raw(r#"{"start":"#).position(ack.start);
     json.raw(r#","end":"#).position(ack.end);
-    json.raw(r#","tail":"#).position(ack.tail).raw("}");
+    json.raw(r#","tail":"#).position(ack.tail);
+    json.raw(if ack.is_repeat { r#","is_repeat":true}"# } else { "}" });
     json.into_string()
 }
 
@@ -116,6 +117,12 @@ pub(super) fn response_schemas() -> [(&'static str, Value); 5] {
             ),
         ],
     );
+    let is_repeat = json!({
+        "type": "boolean",
+        "description": "True if an earlier append with the same idempotency key has stored the batch, and this one has \
+                        stored nothing. Omitted otherwise. Not part of the S2 API.",
+    });
+    let ack = with_optional(ack, [("is_repeat", is_repeat)]);
     let tail = (
         "tail",
         at("The next sequence number of the stream, and the timestamp of its last record. Both are 0 for an empty \
@@ -204,7 +211,7 @@ mod tests {
     #[test]
     fn acks_and_tails_are_encoded_as_clients_expect() {
         let at = |seq_num| Position { seq_num, timestamp: u64::MAX };
-        let ack = AppendAck { start: Position::ZERO, end: at(1), tail: at(2) };
+        let ack = AppendAck { start: Position::ZERO, end: at(1), tail: at(2), is_repeat: false };
         assert_eq!(
             append_ack(&ack),
             r#"{"start":{"seq_num":0,"timestamp":0},"end":{"seq_num":1,"timestamp":18446744073709551615},"tail":{"seq_num":2,"timestamp":18446744073709551615}}"#

@@ -136,6 +136,13 @@ pub(super) fn refused(code: ErrorCode) -> InvalidBatch {
 pub(super) fn failed(failure: &Failure) -> InvalidBatch {
     match failure {
         Failure::Rejected(Rejected::Kafka(code)) => refused(*code),
+        Failure::Rejected(Rejected::EpochMismatch(epoch)) => {
+            let message = format!(
+                "the partition's stream has the epoch {epoch}, which a Kafka producer cannot send; append through \
+                 Millrace's API with that epoch, or clear the epoch"
+            );
+            InvalidBatch::new(ErrorCode::for_partition(failure), message)
+        }
         Failure::Rejected(_) | Failure::Unavailable(_) | Failure::Corrupt(_) | Failure::Redirect(_) => {
             InvalidBatch::new(ErrorCode::for_partition(failure), failure.to_string())
         }

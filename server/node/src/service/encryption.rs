@@ -19,14 +19,14 @@ use api::{ApiError, Code};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use engine::event::{ReadBatch, Target};
+use engine::event::{AppendIdentity, ReadBatch, Target};
 use http::{HeaderMap, HeaderName};
 use model::config::{Cipher, StreamCipher};
 use model::encrypted::{self, DecryptError};
 use model::key_check::KeyCheck;
 use model::lost_found::{self, FormerName};
 use model::writer::{AppendWriter, WriterTag};
-use model::{Batch, Failure, StreamId};
+use model::{Batch, Failure, KeyedBatch, StreamId};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use ring::digest::{Context, SHA256};
 use ring::rand::{SecureRandom, SystemRandom};
@@ -142,14 +142,28 @@ impl RecordCipher {
     /// Returns the check value of the key. The identity of the stream is its salt.
     #[must_use]
     pub fn key_check(&self) -> KeyCheck {
-        // An identity is longer than the input of `hide_fingerprint`, so the two never hash the same bytes.
+        // An identity is longer than the inputs of `hide_fingerprints`, so they never hash the same bytes.
         let hash = sha256(&self.fingerprint_key[..], &self.stream);
         KeyCheck(*hash.first_chunk().expect("a check value is shorter than a hash"))
     }
 
-    /// Replaces the fingerprint of a batch with a keyed hash, so that it reveals nothing about the records.
+    /// Replaces the fingerprints of a batch with keyed hashes, so that they reveal nothing about the records.
     #[must_use]
-    pub fn hide_fingerprint(&self, writer: AppendWriter) -> AppendWriter {
+    pub fn hide_fingerprints(&self, identity: AppendIdentity) -> AppendIdentity {
+        AppendIdentity {
+            writer: identity.writer.map(|writer| self.hide_writer_fingerprint(writer)),
+            key: identity.key.map(|key| self.hide_key_fingerprint(key)),
+            epoch: identity.epoch,
+        }
+    }
+
+    fn hide_key_fingerprint(&self, KeyedBatch { key, fingerprint }: KeyedBatch) -> KeyedBatch {
+        let input = [&key.0[..], &fingerprint.to_le_bytes()].concat();
+        let [first, second, third, fourth, ..] = sha256(&self.fingerprint_key[..], &input);
+        KeyedBatch { key, fingerprint: u32::from_le_bytes([first, second, third, fourth]) }
+    }
+
+    fn hide_writer_fingerprint(&self, writer: AppendWriter) -> AppendWriter {
         let id = writer.tag.id();
         let batch_num = writer.tag.batch_num();
         let input = (u128::from(id) << 64) | (u128::from(batch_num) << 32) | u128::from(writer.tag.fingerprint());

@@ -74,6 +74,7 @@ impl Settings {
             bail!("class-shards is {}, but must be from 1 to {CLASS_SHARDS_MAX}", self.class_shards);
         }
         self.check_erasure_deadline()?;
+        self.check_idempotency()?;
         self.check_bounds()?;
         if self.worker_bytes_max < WORKER_BYTES_MIN {
             bail!("worker-bytes-max is {}, but must be at least {WORKER_BYTES_MIN}", self.worker_bytes_max);
@@ -179,6 +180,14 @@ impl Settings {
         Ok(())
     }
 
+    fn check_idempotency(&self) -> anyhow::Result<()> {
+        let bytes = self.idempotency_bytes_max;
+        if bytes.0 > 0 && bytes < IDEMPOTENCY_BYTES_MIN {
+            bail!("idempotency-bytes-max is {bytes}, but must be at least {IDEMPOTENCY_BYTES_MIN}");
+        }
+        check_within("idempotency-window", self.idempotency_window, Period::from_secs(1)..=Period::from_days(1))
+    }
+
     fn check_erasure_deadline(&self) -> anyhow::Result<()> {
         if self.erasure_deadline == Period::ZERO {
             return Ok(());
@@ -278,5 +287,7 @@ const BUSY_POLL_MAX: Period = Period::from_micros(65_535);
 const TIER_FLUSH_MAX: Period = Period::from_days(30);
 /// Within this time, a leader must have committed the chunks that it uploaded, or have lost its leadership.
 const ORPHAN_AGE_MIN: Period = Period::from_secs(300);
+/// Room for about a thousand idempotency keys.
+const IDEMPOTENCY_BYTES_MIN: ByteSize = ByteSize(64 << 10);
 /// The longest erasure deadline: ten years.
 const ERASURE_DEADLINE_MAX: Period = Period::from_days(3650);

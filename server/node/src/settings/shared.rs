@@ -26,6 +26,7 @@ impl Settings {
             ("auth", if self.requires_tokens() { "tokens required" } else { "no tokens required" }.to_owned()),
             ("class-shards", text(&self.class_shards)),
             ("default-retention", Retention(self.default_retention_at(level)).to_string()),
+            ("idempotency-window", text(&self.idempotency_window)),
             ("kafka-auto-create-topics", text(&self.kafka_auto_create_topics)),
             ("kafka-basin", text(&self.kafka_basin)),
             ("kafka-default-partitions", text(&self.kafka_default_partitions)),

@@ -114,6 +114,7 @@ fn describe(router: &Router, op: &Op) -> Option<Change> {
         Op::ReconfigureStream { target, .. } => ("reconfigure-stream", stream(target, &Value::Null)),
         Op::DeleteStream { target } => ("delete-stream", stream(target, &Value::Null)),
         Op::TrimStream { target, up_to, .. } => ("delete-records", stream(target, &json!({ "up_to": up_to }))),
+        Op::ClearEpoch { target, epoch } => ("clear-epoch", stream(target, &json!({ "epoch": epoch.get() }))),
         Op::MarkLost(request) => {
             let MarkLost { target, seq_nums, gone } = &**request;
             let gone: Vec<_> = gone.iter().map(NodeId::to_string).collect();

@@ -11,6 +11,8 @@
 //!
 //! In a cluster, leaders and replicas may move during a session. An input that was rejected for that reason was not
 //! applied, and neither was any later input. The session resends them all in order, and the client sees only a pause.
+//! A repeat is the exception: it is not in the log, so later inputs may be stored although it fails. The session then
+//! resends them only if all are idempotent, and otherwise ends with an unknown outcome.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -21,7 +23,8 @@ use std::task::{Context, Poll, ready};
 use api::ApiError;
 use bytes::BytesMut;
 use engine::call::AppendOutcome;
-use engine::event::{Append, Op, SessionId, Target};
+use engine::event::{Append, AppendIdentity, Op, SessionId, Target};
+use futures_util::future::LocalBoxFuture;
 use http_body::Body;
 use model::grant::AccessTarget;
 use model::{Failure, ShardId, Unavailable};
@@ -40,6 +43,7 @@ use node::time_slice::poll_pace_appends;
 use node::worker::Worker;
 use tokio::time::{Instant, Sleep};
 
+use super::epoch::{append_error, authorize_identity};
 use super::input_job::{Input, InputJob};
 use super::record_append;
 use super::stream::SessionStream;
@@ -71,6 +75,9 @@ pub(crate) struct AppendSession {
     stream: SessionStream,
     input: RequestBodyState,
     wire: AppendWire,
+    /// Holds an input until this node has learned whether the cluster supports its fields. No further input is read
+    /// meanwhile.
+    feature_check: Option<LocalBoxFuture<'static, Result<DecodedInput, Failure>>>,
     /// Encrypts a large input. No further input is read meanwhile.
     encryption: InputJob<Append>,
     /// An input that is delayed by a rate limit. No further input is read meanwhile, which slows the client down.
@@ -102,6 +109,8 @@ pub(crate) struct AppendSession {
 struct InputCost {
     metered_bytes: u64,
     held_bytes: usize,
+    /// True if the input has a writer or an idempotency key.
+    is_idempotent: bool,
     /// A copy of the request, kept in a cluster in case it must be resent to a new leader.
     retry_op: Option<Box<Op>>,
 }
@@ -147,6 +156,7 @@ impl AppendSession {
             stream,
             input: RequestBodyState::Open(body),
             wire,
+            feature_check: None,
             encryption: InputJob::new(),
             throttled: None,
             resend_queue: VecDeque::new(),
@@ -216,7 +226,10 @@ impl AppendSession {
         self.read_inputs(cx);
         let mut chunk = self.encode_ready_acks(cx);
         if self.in_flight.is_empty() && self.resend_queue.is_empty() {
-            if let Some(error) = self.pending_error.take() {
+            if let Some(mut error) = self.pending_error.take() {
+                if self.may_have_stored && !self.wire.has_error_details() {
+                    error = Unavailable::LeaderUnreachable.into();
+                }
                 self.wire.put_error(&mut chunk, &self.slot.client_error(&error));
                 self.final_error = Some(error);
                 self.is_finished = true;
@@ -307,17 +320,43 @@ impl AppendSession {
     /// Decodes, authorizes and encrypts the next input. Returns `None` if more bytes are needed.
     fn poll_append(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Input<Append>>, ApiError>> {
         if !self.encryption.is_busy() {
-            let budget_client = self.buffer_charge.budget_client();
-            let Some(input) = ready!(self.wire.poll_input(budget_client, cx))? else { return Poll::Ready(Ok(None)) };
+            let Some(input) = ready!(self.poll_supported_input(cx))? else { return Poll::Ready(Ok(None)) };
             let on = AccessTarget::stream(&self.stream.target.basin, &self.stream.target.stream);
             self.access.permit_batch(&input.batch, on)?;
+            let identity = authorize_identity(input.identity, &self.access, &self.stream.target);
             if !self.stream.is_slow_to_prepare(&input.batch) {
-                return Poll::Ready(prepare(&self.stream, input).map(Some));
+                return Poll::Ready(prepare(&self.stream, input, identity).map(Some));
             }
             let stream = self.stream.clone();
-            self.encryption.start(budget_client, input.bytes, move || prepare(&stream, input));
+            let budget_client = self.buffer_charge.budget_client();
+            self.encryption.start(budget_client, input.bytes, move || prepare(&stream, input, identity));
         }
         self.encryption.poll_result(cx).map_ok(Some)
+    }
+
+    /// Decodes the next input, and checks that the feature level enables its fields. Returns `None` if more bytes are
+    /// needed.
+    fn poll_supported_input(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<DecodedInput>, ApiError>> {
+        let check = match &mut self.feature_check {
+            Some(check) => check,
+            idle => {
+                let budget_client = self.buffer_charge.budget_client();
+                let input = match ready!(self.wire.poll_input(budget_client, cx))? {
+                    Some(input) if !self.worker.services.knows_features_of(&input.identity) => input,
+                    supported => return Poll::Ready(Ok(supported)),
+                };
+                let worker = Rc::clone(&self.worker);
+                let charge = budget_client.force_charge(MemoryCategory::Inputs, input.bytes);
+                idle.insert(Box::pin(async move {
+                    let _charge = charge;
+                    worker.services.require_features_of(&input.identity).await?;
+                    Ok(input)
+                }))
+            }
+        };
+        let checked = ready!(check.as_mut().poll(cx));
+        self.feature_check = None;
+        Poll::Ready(checked.map(Some).map_err(ApiError::from))
     }
 
     /// Returns true if the session may submit another input.
@@ -339,7 +378,7 @@ impl AppendSession {
         append.session = Some(self.id);
         let metered_bytes = append.batch.metered_bytes().into();
         let held_bytes = bytes + INPUT_OVERHEAD_BYTES;
-        let cost = InputCost { metered_bytes, held_bytes, retry_op: None };
+        let cost = InputCost { metered_bytes, held_bytes, is_idempotent: append.is_idempotent(), retry_op: None };
         self.appends_bytes += cost.held_bytes;
         self.admit(Op::Append(append), cost, AppendThrottle::default(), cx);
     }
@@ -404,7 +443,13 @@ impl AppendSession {
             let Poll::Ready(reply) = Pin::new(pending).poll(cx) else { break };
             let metered_bytes = cost.metered_bytes;
             let held_bytes = cost.held_bytes;
-            self.may_have_stored |= self.wire.is_idempotent() && self.in_flight.len() > 1 && is_interruption(&reply);
+            if cost.is_idempotent && self.in_flight.len() > 1 && is_interruption(&reply) {
+                self.may_have_stored = true;
+                if !self.in_flight.iter().all(|(_, cost)| cost.is_idempotent) {
+                    self.fail(Unavailable::LeaderUnreachable.into());
+                    break;
+                }
+            }
             if self.is_leader_change(&reply) && self.prepare_resend(cx) {
                 break;
             }
@@ -484,7 +529,7 @@ impl AppendSession {
         self.appends_bytes = 0;
         self.resend_queue.clear();
         self.pending_error = None;
-        self.end_with(failure.into());
+        self.end_with(append_error(&self.worker, &self.access, &self.stream.target, failure));
     }
 
     /// Stops reading input and records `error`, unless an earlier error is recorded. An input that waits for a rate
@@ -501,9 +546,9 @@ impl AppendSession {
 }
 
 /// Returns the append of an input, encrypted if the stream is.
-fn prepare(stream: &SessionStream, input: DecodedInput) -> Result<Input<Append>, ApiError> {
-    let DecodedInput { bytes, batch, conditions, writer } = input;
-    let append = stream.prepare(batch, conditions, writer)?;
+fn prepare(stream: &SessionStream, input: DecodedInput, identity: AppendIdentity) -> Result<Input<Append>, ApiError> {
+    let DecodedInput { bytes, batch, conditions, identity: _ } = input;
+    let append = stream.prepare(batch, conditions, identity)?;
     let bytes = if stream.is_encrypted() { append.batch.bytes().len() } else { bytes };
     Ok(Input { value: append, bytes })
 }

@@ -116,10 +116,10 @@ impl SingleRequest<'_> {
         refresh.run(services, &append.basin).await?;
         let (access, basin) = self.authorize_append(&append)?;
         let CallerOptions { deadline_us, timing } = append.options;
-        let NamedAppend { stream, input: AppendInput { destination, batch, conditions, writer }, .. } = append;
+        let NamedAppend { stream, input: AppendInput { destination, batch, conditions, identity }, .. } = append;
         let options = AppendRequestOptions { timing, ..AppendRequestOptions::from_headers(self.headers, &access)? };
         let options = options.called_by(self.connection, deadline_us);
-        let options = options.with_writer(WriterFields { stream_id: destination.stream_id, writer })?;
+        let options = options.with_writer(WriterFields { stream_id: destination.stream_id, identity })?;
         let metered_bytes = batch.metered_bytes().into();
         let stored = append_batch(self.worker, self.connection, &basin, &stream, &options, batch, conditions).await?;
         let group_of_name = || services.shard_client.recent_group(&services.router.target(&basin, stream));

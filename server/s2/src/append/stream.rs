@@ -1,10 +1,9 @@
 //! A resolved stream, and the preparation of appends to it.
 
 use api::{ApiError, AppendConditions};
-use engine::event::{Append, Target};
+use engine::event::{Append, AppendIdentity, Target};
 use http::HeaderMap;
 use model::Batch;
-use model::writer::AppendWriter;
 use node::service::encryption::{self, RecordCipher};
 use node::shard_client::locate::{ResolvedStream, is_routed};
 
@@ -45,14 +44,14 @@ impl SessionStream {
         &self,
         mut batch: Batch,
         conditions: AppendConditions,
-        mut writer: Option<AppendWriter>,
+        mut identity: AppendIdentity,
     ) -> Result<Append, ApiError> {
         if let Some(record_cipher) = &self.record_cipher {
             batch = record_cipher.encrypt_batch(&batch)?;
-            writer = writer.map(|writer| record_cipher.hide_fingerprint(writer));
+            identity = record_cipher.hide_fingerprints(identity);
         }
         let AppendConditions { match_seq_num, fencing_token } = conditions;
-        let writer = writer.map(Box::new);
-        Ok(Append { match_seq_num, fencing_token, writer, ..Append::new(self.target.clone(), batch) })
+        let identity = identity.boxed();
+        Ok(Append { match_seq_num, fencing_token, identity, ..Append::new(self.target.clone(), batch) })
     }
 }

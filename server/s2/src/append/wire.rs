@@ -9,12 +9,12 @@ use api::grpc::append::{self, AppendInput, Destination};
 use api::grpc::frame::{MESSAGE_BYTES_MAX, MessageDecoder, OutgoingMessage};
 use api::grpc::v1::{AppendResponse, WorkerHint};
 use api::s2s::{self, Flags, FrameDecoder};
+use api::writer::BatchIdentity;
 use api::{ApiError, AppendAck, AppendConditions, Code, Compression, proto};
 use bytes::{Bytes, BytesMut};
 use engine::event::Appended;
 use model::Batch;
 use model::limits::RECEIVED_FRAME_BYTES_MAX;
-use model::writer::AppendWriter;
 use node::append_timing::AppendTiming;
 use node::memory::{BudgetClient, Charge};
 
@@ -24,13 +24,13 @@ use super::input_job::{Input, InputJob, MessageFormat};
 /// The messages of a gRPC `AppendSession`.
 pub(crate) static GRPC_MESSAGES: MessageFormat<AppendInput> =
     MessageFormat { bytes_max: MESSAGE_BYTES_MAX, decode: |message| append::append_request(&message) };
-static S2S_MESSAGES: MessageFormat<(Batch, AppendConditions)> =
+static S2S_MESSAGES: MessageFormat<AppendInput> =
     MessageFormat { bytes_max: RECEIVED_FRAME_BYTES_MAX, decode: s2s::append_input };
 
 /// Returns the ack of a durable append.
 #[must_use]
 pub(crate) const fn ack(appended: &Appended) -> AppendAck {
-    AppendAck { start: appended.start, end: appended.end, tail: appended.tail }
+    AppendAck { start: appended.start, end: appended.end, tail: appended.tail, is_repeat: appended.is_repeat }
 }
 
 /// Returns the `AppendResponse` of a durable append. `leader` is empty unless the batch was forwarded.
@@ -42,7 +42,7 @@ pub(crate) fn grpc_ack(acknowledged: &Acknowledged, leader: String, worker: Opti
 /// The codec of an append session.
 pub(crate) enum AppendWire {
     /// s2s frames.
-    S2s(FrameDecoder, InputJob<(Batch, AppendConditions)>),
+    S2s(FrameDecoder, InputJob<AppendInput>),
     /// Messages of `AppendSession`.
     Grpc(Box<GrpcInputs>),
 }
@@ -54,7 +54,7 @@ pub(crate) struct GrpcInputs {
     /// The stream that the first input named.
     destination: Destination,
     /// True if the first input had a writer.
-    is_idempotent: bool,
+    has_writer: bool,
     first: Option<DecodedInput>,
 }
 
@@ -64,7 +64,14 @@ pub(crate) struct DecodedInput {
     pub(crate) bytes: usize,
     pub(crate) batch: Batch,
     pub(crate) conditions: AppendConditions,
-    pub(crate) writer: Option<AppendWriter>,
+    pub(crate) identity: BatchIdentity,
+}
+
+impl From<Input<AppendInput>> for DecodedInput {
+    fn from(input: Input<AppendInput>) -> Self {
+        let Input { value: AppendInput { destination: _, batch, conditions, identity }, bytes } = input;
+        Self { bytes, batch, conditions, identity }
+    }
 }
 
 impl AppendWire {
@@ -77,15 +84,15 @@ impl AppendWire {
     /// Creates a gRPC codec that continues after the `first` input.
     #[must_use]
     pub(crate) fn grpc(decoder: MessageDecoder, first: Input<AppendInput>) -> Self {
-        let Input { value: AppendInput { destination, batch, conditions, writer }, bytes } = first;
-        let first = Some(DecodedInput { bytes, batch, conditions, writer });
-        let is_idempotent = writer.is_some();
-        Self::Grpc(Box::new(GrpcInputs { decoder, job: InputJob::new(), destination, is_idempotent, first }))
+        let destination = first.value.destination.clone();
+        let has_writer = first.value.identity.writer.is_some();
+        let first = Some(first.into());
+        Self::Grpc(Box::new(GrpcInputs { decoder, job: InputJob::new(), destination, has_writer, first }))
     }
 
-    /// Returns true if the inputs have a writer.
-    pub(crate) fn is_idempotent(&self) -> bool {
-        matches!(self, Self::Grpc(inputs) if inputs.is_idempotent)
+    /// Returns true if an error has the field `no_effect`. Otherwise its code alone states the outcome.
+    pub(crate) const fn has_error_details(&self) -> bool {
+        matches!(self, Self::Grpc(_))
     }
 
     /// Buffers the next chunk of the request body.
@@ -108,8 +115,7 @@ impl AppendWire {
         match self {
             Self::S2s(decoder, job) => {
                 let input = ready!(job.poll_decode(&S2S_MESSAGES, budget_client, || decoder.next_payload(), cx))?;
-                let Some(Input { value: (batch, conditions), bytes }) = input else { return Poll::Ready(Ok(None)) };
-                Poll::Ready(Ok(Some(DecodedInput { bytes, batch, conditions, writer: None })))
+                Poll::Ready(Ok(input.map(DecodedInput::from)))
             }
             Self::Grpc(inputs) => inputs.poll_next(budget_client, cx),
         }
@@ -198,14 +204,13 @@ impl GrpcInputs {
     }
 
     fn check_later_input(&self, input: Input<AppendInput>) -> Result<DecodedInput, ApiError> {
-        let Input { value: AppendInput { destination, batch, conditions, writer }, bytes } = input;
-        if !destination.continues(&self.destination) {
+        if !input.value.destination.continues(&self.destination) {
             let reason = "`basin`, `stream` and `stream_id` must be unset or equal to those of the first request";
             return Err(ApiError::new(Code::Invalid, reason));
         }
-        if writer.is_some() != self.is_idempotent {
+        if input.value.identity.writer.is_some() != self.has_writer {
             return Err(ApiError::new(Code::Invalid, "either all requests of a session or none must have a `writer`"));
         }
-        Ok(DecodedInput { bytes, batch, conditions, writer })
+        Ok(input.into())
     }
 }

@@ -108,10 +108,11 @@ impl AppendStart {
         let headers = self.headers.clone();
         let access = self.access.clone();
         let stream_id = first.destination.stream_id;
-        let writer = first.writer;
+        let identity = first.identity;
         Ok(Box::pin(async move {
             let options = AppendRequestOptions::from_headers(&headers, &access)?
-                .with_writer(WriterFields { stream_id, writer })?;
+                .with_writer(WriterFields { stream_id, identity })?;
+            worker.services.require_features_of(&identity).await?;
             worker.services.refresh_metadata(Some(&basin)).await?;
             let basin = worker.services.router.basin_named(&basin)?;
             worker.services.meters.record_basin(basin.id, &basin.name, Meter::operation(Operation::Append), 1);

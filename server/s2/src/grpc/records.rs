@@ -21,6 +21,7 @@ use tokio::time::Instant;
 
 use super::append_start::AppendStart;
 use super::body::GrpcBodyState;
+use super::rpc::Rpc;
 use super::status::CallError;
 use super::{CallOutput, GrpcCall};
 use crate::append::single::{CallerOptions, MetadataRefresh, SingleRequest, deadline_us};
@@ -40,9 +41,14 @@ struct AuthorizedRead {
 }
 
 impl GrpcCall<'_> {
-    pub(super) async fn append(&self, message: Bytes) -> Result<CallOutput, CallError> {
+    /// Handles `Append` or `AppendOnce`.
+    pub(super) async fn append(&self, rpc: Rpc, message: Bytes) -> Result<CallOutput, CallError> {
         let queue = JobQueue::Requests(self.access.holder());
         let input = offload_if(proto::has_many_fields(&message), queue, move || append_request(&message)).await?;
+        if rpc == Rpc::AppendOnce && input.identity.key.is_none() {
+            let reason = "AppendOnce needs an `idempotency_key`, without which a retry would store the records again";
+            return Err(ApiError::new(Code::Invalid, reason).into());
+        }
         let timeout = self.deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
         let deadline_us = timeout.map(|timeout| deadline_us(self.worker.services.shard_client.now_us(), timeout));
         let options = CallerOptions { deadline_us, timing: TimingOptions::from_headers(self.headers()) };
@@ -113,7 +119,11 @@ impl GrpcCall<'_> {
     pub(super) async fn ping(&self, message: Bytes) -> Result<CallOutput, CallError> {
         let request: v1::PingRequest = decode(message)?;
         let services = &self.worker.services;
-        let mut response = v1::PingResponse { cluster_id: services.shard_client.cluster_id(), nodes: Vec::new() };
+        let mut response = v1::PingResponse {
+            cluster_id: services.shard_client.cluster_id(),
+            nodes: Vec::new(),
+            feature_level: services.feature_level().0,
+        };
         if request.list_nodes {
             services.authenticate(self.headers(), &self.connection.token_cache).await?;
             response.nodes = services.shard_client.node_addresses();

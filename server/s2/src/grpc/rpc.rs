@@ -14,6 +14,7 @@ use crate::route::Route;
 #[allow(missing_docs, reason = "each variant is named after its gRPC method")]
 pub(crate) enum Rpc {
     Append,
+    AppendOnce,
     AppendSession,
     AppendMany,
     Read,
@@ -25,6 +26,7 @@ pub(crate) enum Rpc {
     RenewLease,
     ReleaseLease,
     GetLease,
+    ClearEpoch,
     Subscribe,
     Commit,
     Control(ControlRpc),
@@ -42,6 +44,7 @@ impl Rpc {
     pub(crate) fn parse(path: &str) -> Option<Self> {
         Some(match path.strip_prefix("/millrace.v1.")? {
             "RecordService/Append" => Self::Append,
+            "RecordService/AppendOnce" => Self::AppendOnce,
             "RecordService/AppendSession" => Self::AppendSession,
             "RecordService/AppendMany" => Self::AppendMany,
             "RecordService/Read" => Self::Read,
@@ -53,6 +56,7 @@ impl Rpc {
             "LeaseService/RenewLease" => Self::RenewLease,
             "LeaseService/ReleaseLease" => Self::ReleaseLease,
             "LeaseService/GetLease" => Self::GetLease,
+            "LeaseService/ClearEpoch" => Self::ClearEpoch,
             "SubscriptionService/Subscribe" => Self::Subscribe,
             "SubscriptionService/Commit" => Self::Commit,
             method => Self::Control(ControlRpc::parse(method)?),
@@ -63,14 +67,14 @@ impl Rpc {
     #[must_use]
     pub(crate) fn metrics_row(self) -> usize {
         match self {
-            Self::Append => APPEND_ROW,
+            Self::Append | Self::AppendOnce => APPEND_ROW,
             Self::AppendSession => APPEND_SESSION_ROW,
             Self::AppendMany => APPEND_MANY_ROW,
             Self::Read => READ_ROW,
             Self::ReadSession => READ_SESSION_ROW,
             Self::CheckTail | Self::Locate => TAIL_ROW,
             Self::Ping => GRPC_OTHER_ROW,
-            Self::AcquireLease | Self::RenewLease | Self::ReleaseLease | Self::GetLease => {
+            Self::AcquireLease | Self::RenewLease | Self::ReleaseLease | Self::GetLease | Self::ClearEpoch => {
                 Route::Lease("").metrics_row(&Method::GET)
             }
             Self::Subscribe => SUBSCRIPTION_ROW,
@@ -92,11 +96,13 @@ impl Rpc {
             | Self::GetLease
             | Self::Subscribe => false,
             Self::Append
+            | Self::AppendOnce
             | Self::AppendSession
             | Self::AppendMany
             | Self::AcquireLease
             | Self::RenewLease
             | Self::ReleaseLease
+            | Self::ClearEpoch
             | Self::Commit => true,
             Self::Control(rpc) => rpc.is_mutating(),
         }
@@ -114,7 +120,13 @@ impl Rpc {
     pub(crate) const fn has_basin_first(self) -> bool {
         !matches!(
             self,
-            Self::Append | Self::AppendSession | Self::AppendMany | Self::Locate | Self::Ping | Self::Control(_)
+            Self::Append
+                | Self::AppendOnce
+                | Self::AppendSession
+                | Self::AppendMany
+                | Self::Locate
+                | Self::Ping
+                | Self::Control(_)
         )
     }
 }

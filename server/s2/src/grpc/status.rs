@@ -6,7 +6,7 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 use model::Failure;
 
 use super::grpc_response;
-use crate::response::HttpResponse;
+use crate::response::{HttpResponse, header};
 use crate::response_body::ResponseContent;
 
 /// The error of a failed call.
@@ -59,11 +59,12 @@ impl CallError {
         Self { http_status: 404, ..ApiError::new(Code::NotImplemented, message).into() }
     }
 
-    /// Returns a trailers-only response with the status.
+    /// Returns the trailers-only response to the request with these headers. A retry policy applies only to that form.
     #[must_use]
-    pub(crate) fn to_response(&self) -> HttpResponse {
+    pub(crate) fn to_response(&self, request: &HeaderMap) -> HttpResponse {
+        let previous_attempts = header(request, PREVIOUS_ATTEMPTS).and_then(|count| count.parse().ok());
         let mut response = grpc_response(ResponseContent::Empty);
-        insert_status(&self.status, response.headers_mut());
+        insert_status(&self.status, previous_attempts.unwrap_or(0), response.headers_mut());
         response
     }
 }
@@ -72,17 +73,18 @@ impl CallError {
 #[must_use]
 pub(crate) fn trailers(status: &Status) -> HeaderMap {
     let mut trailers = HeaderMap::with_capacity(4);
-    insert_status(status, &mut trailers);
+    insert_status(status, 0, &mut trailers);
     trailers
 }
 
-fn insert_status(status: &Status, headers: &mut HeaderMap) {
+fn insert_status(status: &Status, previous_attempts: u32, headers: &mut HeaderMap) {
     headers.insert(GRPC_STATUS, HeaderValue::from(status.code as u16));
     if status.code == StatusCode::Ok {
         return;
     }
     let text = |text: String| HeaderValue::try_from(text).expect("percent-encoded or base64");
     headers.insert(GRPC_MESSAGE, text(status.message_header()));
+    headers.insert(RETRY_PUSHBACK_MS, status.pushback_ms(previous_attempts).into());
     if let Some(details) = status.details_header() {
         headers.insert(GRPC_STATUS_DETAILS, text(details));
     }
@@ -94,6 +96,8 @@ fn insert_status(status: &Status, headers: &mut HeaderMap) {
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 const GRPC_STATUS_DETAILS: HeaderName = HeaderName::from_static("grpc-status-details-bin");
+const PREVIOUS_ATTEMPTS: HeaderName = HeaderName::from_static("grpc-previous-rpc-attempts");
+const RETRY_PUSHBACK_MS: HeaderName = HeaderName::from_static("grpc-retry-pushback-ms");
 const RETRY_AFTER_MS: HeaderName = HeaderName::from_static("retry-after-ms");
 
 #[cfg(test)]
@@ -110,6 +114,7 @@ mod tests {
         assert_eq!(trailers["grpc-status"], "8");
         assert_eq!(trailers["grpc-message"], "later%F0%9F%92%A4");
         assert_eq!(trailers["retry-after-ms"], "7");
+        assert_eq!(trailers["grpc-retry-pushback-ms"], "100");
         assert!(trailers.contains_key("grpc-status-details-bin"));
     }
 }

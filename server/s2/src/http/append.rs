@@ -6,12 +6,12 @@ use std::sync::Arc;
 use api::grpc::append::writer_fields;
 use api::negotiate::{self, AppendKind, BodyEncoding};
 use api::writer::{LocateResponse, WriterFields};
-use api::{ApiError, AppendConditions, Code, json, proto};
+use api::{ApiError, AppendConditions, Code, Format, idempotency_header, json, proto};
 use bytes::Bytes;
 use engine::event::BasinInfo;
 use http::request::Parts;
-use http::{HeaderMap, HeaderName, StatusCode};
-use model::{BasinName, Batch, Operation, StreamName};
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
+use model::{BasinName, Batch, IdempotencyKey, Operation, StreamName};
 use node::append_timing::{SERVER_TIMING, TimingOptions};
 use node::auth::Access;
 use node::connection::timeouts::ClientConnection;
@@ -86,13 +86,16 @@ pub(crate) async fn append(
         read_whole_body(worker, connection, &budget_client, headers, body, limit).await?;
     let options = AppendRequestOptions::from_headers(headers, access)?.called_by(connection, None);
     let queue = JobQueue::Requests(charge.holder());
+    let key = idempotency_header::parse(headers.get_all(&IDEMPOTENCY_KEY).into_iter().map(HeaderValue::as_bytes))?;
     let (batch, conditions, writer) = match input {
         BodyEncoding::Json => {
             let format = negotiate::format(header(headers, &S2_FORMAT))?;
             // The parser copies the records, so the body is freed with the closure.
-            offload_if(bytes.len() > INLINE_JSON_BYTES_MAX, queue, move || json::append_input(&bytes, format)).await?
+            offload_if(bytes.len() > INLINE_JSON_BYTES_MAX, queue, move || decode_json(&bytes, format, key)).await?
         }
-        BodyEncoding::Proto => offload_if(proto::has_many_fields(&bytes), queue, move || decode_proto(&bytes)).await?,
+        BodyEncoding::Proto => {
+            offload_if(proto::has_many_fields(&bytes), queue, move || decode_proto(&bytes, key)).await?
+        }
     };
     let options = options.with_writer(writer)?;
     let acknowledged = append_batch(worker, connection, &basin, &stream, &options, batch, conditions).await?;
@@ -108,10 +111,24 @@ pub(crate) async fn append(
     Ok((APPEND_ROW, response))
 }
 
-fn decode_proto(input: &Bytes) -> Result<(Batch, AppendConditions, WriterFields), ApiError> {
+type DecodedBody = (Batch, AppendConditions, WriterFields);
+
+fn decode_json(input: &[u8], format: Format, header_key: Option<IdempotencyKey>) -> Result<DecodedBody, ApiError> {
+    let (batch, conditions, mut fields) = json::append_input(input, format)?;
+    fields.add_header_key(header_key, &batch)?;
+    Ok((batch, conditions, fields))
+}
+
+fn decode_proto(input: &Bytes, header_key: Option<IdempotencyKey>) -> Result<DecodedBody, ApiError> {
     let (batch, conditions) = proto::append_input(input.clone())?;
-    let writer = writer_fields(input, &batch)?;
-    Ok((batch, conditions, writer))
+    let mut fields = writer_fields(input, &batch)?;
+    fields.add_header_key(header_key, &batch)?;
+    Ok((batch, conditions, fields))
+}
+
+/// Refuses the header `Idempotency-Key` in a `kind` of request that would ignore it, and store its repeats again.
+pub(super) fn refuse_idempotency_header(headers: &HeaderMap, kind: &str) -> Result<(), ApiError> {
+    if headers.contains_key(&IDEMPOTENCY_KEY) { Err(idempotency_header::refusal(kind)) } else { Ok(()) }
 }
 
 impl ControlRequest<'_> {
@@ -154,6 +171,7 @@ pub(crate) async fn legacy_append(
     let BufferedBody { bytes, charge } =
         read_whole_body(worker, connection, &budget_client, headers, body, limit).await?;
     let options = AppendRequestOptions::from_headers(headers, access)?;
+    refuse_idempotency_header(headers, "a legacy append")?;
     let is_slow = bytes.len() > INLINE_JSON_BYTES_MAX;
     let input =
         offload_if(is_slow, JobQueue::Requests(charge.holder()), move || json::legacy_append_input(&bytes)).await;
@@ -199,6 +217,7 @@ async fn open_session(
     let opened = async {
         let (basin, name) = stream?;
         let options = AppendRequestOptions::from_headers(headers, access)?;
+        refuse_idempotency_header(headers, "a session")?;
         check_not_deleting(&basin)?;
         let slot = worker.sessions.register(&worker.connections, connection, access)?;
         let slot = slot.with_permit(worker.rate_limiter.acquire_stream_permit(access, &basin.name, &name)?);
@@ -216,3 +235,4 @@ async fn open_session(
 
 /// The header that selects the encoding of record data in JSON.
 pub(super) static S2_FORMAT: HeaderName = HeaderName::from_static("s2-format");
+static IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static(idempotency_header::NAME);

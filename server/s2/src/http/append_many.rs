@@ -7,7 +7,7 @@ use http::StatusCode;
 use http::header::CONTENT_TYPE;
 use node::offload::{JobQueue, offload_if};
 
-use super::append::{S2_FORMAT, read_whole_body};
+use super::append::{S2_FORMAT, read_whole_body, refuse_idempotency_header};
 use crate::append::many::{self, CallContext, CallInput, Message, Protocol};
 use crate::append::single::SingleRequest;
 use crate::compression::INLINE_JSON_BYTES_MAX;
@@ -22,6 +22,7 @@ use crate::response_body::ResponseContent;
 /// If the request as a whole is invalid. The errors of entries are in the response body.
 pub(crate) async fn serve(request: SingleRequest<'_>, body: RequestBody) -> Result<HttpResponse, ApiError> {
     let message = read_message(request, body).await?;
+    refuse_idempotency_header(request.headers, "a multiplexed append")?;
     let context = CallContext::new(request, Protocol::Http)?;
     let mut results = many::start(context, stream::iter([CallInput::Message(message)]).boxed_local());
     let Some((body, charge)) = results.whole_body().await else {

@@ -87,6 +87,7 @@ const fn templates(route: &Route<'_>) -> &'static [&'static str] {
         Route::Records(_) => &["/v1/streams/{stream}/records"],
         Route::Tail(_) => &["/v1/streams/{stream}/records/tail"],
         Route::Lease(_) => &["/v1/streams/{stream}/lease"],
+        Route::ClearEpoch(_) => &["/v1/streams/{stream}/epoch/clear"],
         Route::Description(_) => &["/v1/streams/{stream}/description"],
         Route::Incarnation(..) => &["/v1/streams/{stream}/incarnations/{created_at}"],
         Route::Consumers => &["/v1/consumers"],
@@ -186,6 +187,7 @@ fn describe(route: &Route<'_>, method: &Method) -> OperationSpec {
         Route::Records(_) => records::read(),
         Route::Tail(_) => records::check_tail(),
         Route::Lease(_) => records::lease(method),
+        Route::ClearEpoch(_) => records::clear_epoch(),
         Route::LegacyAppend(..) => records::legacy_append(),
         Route::Admin(route) => admin::describe(*route, method),
     }

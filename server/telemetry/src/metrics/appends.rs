@@ -161,7 +161,16 @@ mod tests {
             AppendTimes { synced_us: 1_000, durable_us: 1_000 + quorum_us, forwarded_to, ..AppendTimes::default() };
         let position = Position { seq_num: 0, timestamp: 0 };
         let class = MeteredClass::Native;
-        Appended { start: position, end: position, tail: position, trim_point: 0, stream: StreamId(1), class, times }
+        Appended {
+            start: position,
+            end: position,
+            tail: position,
+            trim_point: 0,
+            stream: StreamId(1),
+            class,
+            is_repeat: false,
+            times,
+        }
     }
 
     fn slow_stages(metrics: &AppendMetrics) -> Vec<Stage> {

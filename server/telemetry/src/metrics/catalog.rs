@@ -100,6 +100,8 @@ catalog! {
     SLOW_APPENDS_TOTAL: Counter "millrace_slow_appends_total" ["stage"]
         "Appends to Native streams that missed `latency-goal`, by their longest stage. A forwarded append counts on \
          its leader if that has missed the goal by itself.";
+    EPOCH_MISMATCHES_TOTAL: Counter "millrace_epoch_mismatches_total" []
+        "Appends over HTTP or gRPC that failed with `epoch_mismatch`, because their epoch was too low or absent.";
     REQUESTS_OPEN: Gauge "millrace_requests_open" []
         "Requests whose response is not complete.";
     SESSIONS: Gauge "millrace_sessions" []

@@ -54,6 +54,7 @@ pub fn workers(page: &mut MetricsPage<'_>, workers: &[Arc<WorkerMetrics>]) -> fm
     page.single(&catalog::ACCEPT_FAILURES_TOTAL, sum(workers, |w| &w.accept_failures_total))?;
     page.single(&catalog::SESSIONS, sum(workers, |w| &w.sessions))?;
     page.single(&catalog::REQUESTS_OPEN, sum(workers, |w| &w.requests_open))?;
+    page.single(&catalog::EPOCH_MISMATCHES_TOTAL, sum(workers, |w| &w.epoch_mismatches_total))?;
     page.single(&catalog::PANICS_TOTAL, sum(workers, |w| &w.panics_total))?;
     let buffered =
         MemoryCategory::ALL.map(|category| ([category.as_str()], sum(workers, |w| w.buffered_bytes(category))));

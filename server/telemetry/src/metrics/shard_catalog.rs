@@ -75,6 +75,31 @@ const TRAFFIC: &[ShardMetric] = &[
         |s| s.writers_evicted_early_total,
     ),
     metric(
+        "millrace_shard_repeated_appends_total",
+        Counter,
+        "Appends that were recognized by their idempotency key and not stored again. Only the leader counts them.",
+        |s| s.repeated_appends_total,
+    ),
+    metric(
+        "millrace_shard_idempotency_keys",
+        Gauge,
+        "Idempotency keys that the replicas of this shard remember.",
+        |s| s.idempotency_keys_count,
+    ),
+    metric(
+        "millrace_shard_idempotency_key_bytes",
+        Gauge,
+        "Memory of this shard's idempotency keys, in bytes. All shards of a node share `idempotency-bytes-max`.",
+        |s| s.idempotency_keys_bytes,
+    ),
+    metric(
+        "millrace_shard_idempotency_keys_refused_total",
+        Counter,
+        "Appends with a new idempotency key that were refused, because the memory for keys or a principal's share of \
+         it was used up.",
+        |s| s.idempotency_keys_refused_total,
+    ),
+    metric(
         "millrace_shard_kafka_open_transactions",
         Gauge,
         "Open Kafka transactions in the partitions that this node leads. A transaction counts once for each partition.",

@@ -19,6 +19,7 @@ use node::shard_client::locate::is_routed;
 use node::shard_client::{AuthorizedClient, PendingReply};
 
 use super::{CallerOptions, NamedAppend, SingleRequest};
+use crate::append::epoch::{append_error, authorize_identity};
 use crate::append::{STREAM_CONFIG, admit_batch, expect_appended, generation_in, record_append};
 
 /// An append that waits for the reply of its shard.
@@ -39,7 +40,8 @@ impl<'a> SingleRequest<'a> {
     pub(super) fn direct_generation(self, NamedAppend { basin, stream, input, .. }: &NamedAppend) -> Option<u32> {
         let services = &self.worker.services;
         // The audit log records commands, once for all attempts.
-        let is_plain = input.writer.is_some()
+        let is_plain = input.identity.writer.is_some()
+            && services.knows_features_of(&input.identity)
             && !input.batch.has_commands()
             && !self.headers.contains_key(&encryption::HEADER)
             && !self.headers.contains_key(&STREAM_CONFIG)
@@ -51,7 +53,7 @@ impl<'a> SingleRequest<'a> {
     pub(super) fn start_direct(self, append: NamedAppend, generation: u32) -> Result<DirectAppend, ApiError> {
         let services = &self.worker.services;
         let (access, basin) = self.authorize_append(&append)?;
-        let NamedAppend { stream, input: AppendInput { batch, conditions, writer, .. }, options, .. } = append;
+        let NamedAppend { stream, input: AppendInput { batch, conditions, identity, .. }, options, .. } = append;
         admit_batch(self.worker, &access, &basin, &stream, &batch)?;
         let metered_bytes = batch.metered_bytes().into();
         let target = services.router.target(&basin, stream.clone()).with_generation(generation);
@@ -59,7 +61,7 @@ impl<'a> SingleRequest<'a> {
         let append = Append {
             match_seq_num: conditions.match_seq_num,
             fencing_token: conditions.fencing_token,
-            writer: writer.map(Box::new),
+            identity: authorize_identity(identity, &access, &target).boxed(),
             ..Append::new(target, batch)
         };
         let retry = services.shard_client.has_peers().then(|| Box::new(append.clone()));
@@ -72,11 +74,12 @@ impl<'a> SingleRequest<'a> {
     pub(crate) async fn finish_direct(self, mut append: DirectAppend) -> Result<v1::AppendResponse, ApiError> {
         let outcome = match (Append::result_of((&mut append.reply).await), append.retry.take()) {
             (Err(Failure::Unavailable(Unavailable::NotLeader)), Some(retry)) => {
-                Box::pin(self.shard_client(&append.access, append.options.deadline_us).request(*retry)).await?
+                Box::pin(self.shard_client(&append.access, append.options.deadline_us).request(*retry)).await
             }
-            (outcome, _) => outcome?,
+            (outcome, _) => outcome,
         };
         let target = || self.worker.services.router.target(&append.basin, append.stream.clone());
+        let outcome = outcome.map_err(|failure| append_error(self.worker, &append.access, &target(), failure))?;
         let appended = expect_appended(outcome, self.headers, target)?;
         let DirectAppend { access, basin, stream, group, metered_bytes, options, .. } = &append;
         let source = AppendSource { access, basin: &basin.name, stream, options: options.timing };

@@ -1,8 +1,8 @@
 //! OpenAPI descriptions of the record and lease operations.
 
 use api::Code::{
-    BadFrame, BadJson, BadPath, BadProto, BasinDeletionPending, DecryptionFailed, Invalid, Other, QuotaExhausted,
-    StreamDeletionPending, StreamNotFound, TransactionConflict,
+    BadFrame, BadJson, BadPath, BadProto, BasinDeletionPending, DecryptionFailed, EpochMismatch,
+    IdempotencyKeyConflict, Invalid, Other, QuotaExhausted, StreamDeletionPending, StreamNotFound, TransactionConflict,
 };
 use api::append_many::json::RESULTS_CONTENT_TYPE;
 use api::query::ReadQuery;
@@ -103,7 +103,10 @@ pub(super) fn append() -> OperationSpec {
     });
     let timing = "`1` requests the response header `server-timing`. Not part of the S2 API.";
     let trace = "A W3C trace context. The log line of a slow append has its trace ID. An invalid value is ignored.";
+    let key = "The `idempotency_key` of a unary append, bare or in double quotes. If the body has one too, they must \
+               be equal. A session refuses this header. Not part of the S2 API.";
     record_operation("append", "Append records", description)
+        .header(Parameter::optional("idempotency-key", key, json!({ "type": "string", "minLength": 1 })))
         .header(format())
         .header(encryption_key())
         .header(stream_config())
@@ -114,6 +117,7 @@ pub(super) fn append() -> OperationSpec {
         .raw_response(412, condition_failed())
         .errors(&[BadJson, BadProto, BadFrame, Invalid, TransactionConflict, Other])
         .errors(&[DecryptionFailed, api::Code::LeaseHeld, api::Code::OutcomeUnknown, api::Code::WriterConflict])
+        .errors(&[EpochMismatch, IdempotencyKeyConflict])
 }
 
 pub(super) fn append_many() -> OperationSpec {
@@ -220,7 +224,17 @@ pub(super) fn legacy_append() -> OperationSpec {
         .response(200, "The batch is durable.", reference("FirstFormAck"))
         .raw_response(412, condition_failed())
         .errors(&[BadPath, BadJson, Invalid, api::Code::BasinNotFound, StreamNotFound, StreamDeletionPending])
-        .errors(&[BasinDeletionPending, QuotaExhausted, TransactionConflict, Other])
+        .errors(&[BasinDeletionPending, EpochMismatch, QuotaExhausted, TransactionConflict, Other])
+}
+
+pub(super) fn clear_epoch() -> OperationSpec {
+    let description = "Makes the stream forget its epoch, so that it accepts appends with any epoch or none. The \
+     request must name the current epoch. It does nothing if the stream has none.";
+    OperationSpec::new(LEASES, "clear_epoch", "Clear the epoch", description)
+        .in_basin()
+        .json("ClearEpochRequest")
+        .empty_response(204, "The stream has no epoch.")
+        .errors(&[BadPath, Invalid, StreamNotFound, StreamDeletionPending, BasinDeletionPending, EpochMismatch])
 }
 
 pub(super) fn lease(method: &Method) -> OperationSpec {

@@ -8,6 +8,7 @@ use api::schema::Parameter;
 use serde_json::{Value, json};
 
 use super::parts::{OperationSpec, SERVER};
+use crate::response::FEATURE_LEVEL;
 
 fn text_response(description: &str) -> Value {
     json!({ "description": description, "content": { "text/plain": { "schema": { "type": "string" } } } })
@@ -34,9 +35,16 @@ pub(super) fn root() -> OperationSpec {
 
 pub(super) fn health() -> OperationSpec {
     let description = "Health check for load balancers and scripts. `/health` and `/ping` are equivalent.";
+    let with_level = |mut response: Value| {
+        response["headers"] = json!({ FEATURE_LEVEL: {
+            "description": "The feature level that all nodes support. A node that is starting or stopping omits it.",
+            "schema": { "type": "integer", "minimum": 0 },
+        } });
+        response
+    };
     OperationSpec::without_default_errors(SERVER, "health", "Check health", description)
-        .raw_response(200, text_response(SERVING))
-        .raw_response(503, text_response(NOT_SERVING))
+        .raw_response(200, with_level(text_response(SERVING)))
+        .raw_response(503, with_level(text_response(NOT_SERVING)))
 }
 
 pub(super) fn live() -> OperationSpec {
