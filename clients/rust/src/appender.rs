@@ -28,11 +28,17 @@ impl Appender {
         target: &Target,
         records: Vec<AppendRecord>,
         conditions: Conditions,
+        idempotency_key: Option<String>,
     ) -> Result<AppendAck> {
         check_batch(&records)?;
+        target.caller.check_epoch(conditions.epoch).await?;
+        let key = match idempotency_key {
+            Some(text) => Some(target.caller.check_key(text).await?),
+            None => None,
+        };
         let has_trim = records.iter().any(AppendRecord::is_trim);
         let mut window = Window::default();
-        window.push(share_batch(records), conditions);
+        window.push(share_batch(records), conditions, key);
         let requester = Requester::new(target);
         let mut append =
             PendingAppend { handle: self, target, requester, window, has_trim, known: None, relocations: 0 };

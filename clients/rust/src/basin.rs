@@ -16,7 +16,7 @@ use crate::proto::{
     GetConsumerRequest, Intent, ListConsumersRequest, ListLocationsRequest, ListStreamsRequest, LocateRequest,
 };
 use crate::resource_config::StreamConfig;
-use crate::runtime::random;
+use crate::runtime::random_id;
 use crate::seek::Seek;
 use crate::stream::StreamClient;
 use crate::subscription::{Batch, HandlerError, RunOptions, SubscribeOptions, Subscription, run_member};
@@ -52,7 +52,7 @@ impl BasinClient {
     pub async fn create_stream(&self, name: &str, config: StreamConfig) -> Result<StreamClient> {
         let basin = self.name.clone();
         let stream = name.to_owned();
-        let request_token = format!("{:016x}{:016x}", random(), random());
+        let request_token = random_id();
         let request = CreateStreamRequest { basin, stream, config: Some(config.into_proto()), request_token };
         let rpc = |channel, request| async move { StreamServiceClient::new(channel).create_stream(request).await };
         self.caller.call(Idempotency::Idempotent, request, rpc).await?;

@@ -37,7 +37,8 @@ pub enum Idempotency {
     /// The call is retried after any temporary error. Its first attempt may take 3 seconds, and each timeout doubles
     /// that time.
     Idempotent,
-    /// The call is retried only after an error that had no effect. An attempt may take 30 seconds.
+    /// The call is retried only after an error that had no effect. An attempt may take 30 seconds, unless its node
+    /// stops responding while another one responds.
     NotIdempotent,
 }
 
@@ -85,7 +86,7 @@ impl Caller {
             base_timeout,
             failures_count: 0,
             timeouts: 0,
-            leaves_suspects: idempotency == Idempotency::ReadOnly && !self.retry_time.is_zero(),
+            leaves_suspects: !self.retry_time.is_zero(),
             suspicions: 0,
             may_refresh_token: true,
         }
@@ -130,6 +131,7 @@ pub(crate) struct Attempts {
     failures_count: u32,
     /// The number of timeouts since the last progress.
     timeouts: u32,
+    /// True if an attempt ends when its node is [suspected](liveness).
     leaves_suspects: bool,
     /// The number of attempts that have left a suspected node since the last progress.
     suspicions: u32,
@@ -149,11 +151,9 @@ impl Attempts {
         self
     }
 
-    /// Sets whether an attempt ends when its node is [suspected](liveness). The suspicion may be false, so a repeat
-    /// must have the same result. By default, that is assumed only of read-only calls.
-    pub(crate) const fn leaving_suspects(mut self, leaves_suspects: bool) -> Self {
-        self.leaves_suspects = leaves_suspects && !self.caller.retry_time.is_zero();
-        self
+    /// Makes later waits continue when their node is [suspected](liveness).
+    pub(crate) const fn ignore_suspicions(&mut self) {
+        self.leaves_suspects = false;
     }
 
     /// Starts the timeout for the next response of the current attempt.
@@ -422,6 +422,7 @@ fn address_of(node: &Node) -> &str {
 
 /// Later attempts get their whole timeout, so that false suspicions cannot prevent progress.
 const SUSPICIONS_MAX: u32 = 2;
-const TIMEOUT_MIN: Duration = Duration::from_secs(3);
+/// The time that the first attempt may take if it can be repeated.
+pub(crate) const TIMEOUT_MIN: Duration = Duration::from_secs(3);
 /// The time that an attempt may take if it cannot be repeated.
 pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(30);

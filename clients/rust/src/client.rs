@@ -93,9 +93,11 @@ impl ClientBuilder {
         Self { retry_time, ..self }
     }
 
-    /// Sets the time within which appends, reads and members leave a node that has stopped responding, if another node
-    /// responds. A connection that is in use is checked twice in that time. The default is one second, and the minimum
-    /// is 200 ms.
+    /// Sets the time within which calls leave a node that has stopped responding, if another node responds. A
+    /// connection that is in use is checked twice in that time. The default is one second, and the minimum is 200 ms.
+    ///
+    /// A call that cannot be repeated then fails with an unknown outcome. An unnamed subscription that has started
+    /// cannot move without skipping records, so it waits for 10 seconds.
     pub fn silence_time(self, silence_time: Duration) -> Self {
         Self { silence_time, ..self }
     }
@@ -374,7 +376,10 @@ const SILENCE_TIME_MIN: Duration = Duration::from_millis(200);
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{ErrorCode, ErrorKind, LeaseOptions, Outcome, ProducerOptions, ReadOptions, SubscribeOptions};
+    use crate::{
+        Conditions, EPOCH_MAX, ErrorCode, ErrorKind, LeaseOptions, Outcome, ProducerOptions, ReadOptions,
+        SubscribeOptions,
+    };
 
     #[test]
     fn endpoints_must_agree_on_tls() {
@@ -393,6 +398,23 @@ mod tests {
         assert_eq!(error.to_string(), "cannot get an access token: the vault is sealed");
     }
 
+    #[tokio::test]
+    async fn invalid_key_or_epoch_fails_without_a_connection() {
+        let stream = Client::new("http://127.0.0.1:0").unwrap().basin("basin").stream("stream");
+        let conditions = Conditions::default().with_epoch(EPOCH_MAX + 1);
+        let producer = stream.producer(ProducerOptions::default().with_conditions(conditions.clone()));
+        let errors = [
+            stream.append_once("", ["record"]).await.unwrap_err(),
+            stream.append_once("é".repeat(65), ["record"]).await.unwrap_err(),
+            stream.append_with(vec!["record".into()], conditions).await.unwrap_err(),
+            producer.send_batch_once("", vec!["record".into()]).await.unwrap_err(),
+            producer.send("record").await.unwrap().await.unwrap_err(),
+        ];
+        for error in errors {
+            assert_eq!((error.code(), error.outcome()), (ErrorCode::Invalid, Outcome::NoEffect), "{error}");
+        }
+    }
+
     /// Spawning also checks that the futures are `Send`.
     #[tokio::test]
     async fn requests_that_were_never_sent_have_no_effect() {
@@ -407,6 +429,9 @@ mod tests {
                 basin.delete_stream("stream").await.unwrap_err(),
                 basin.subscribe(SubscribeOptions::prefix("")).await.unwrap_err(),
                 stream.append(["record"]).await.unwrap_err(),
+                stream.append_once("key", ["record"]).await.unwrap_err(),
+                stream.clear_epoch(1).await.unwrap_err(),
+                producer.send_batch_once("key", vec!["record".into()]).await.unwrap_err(),
                 stream.reader(ReadOptions::default()).next().await.unwrap_err(),
                 stream.acquire_lease(LeaseOptions::new("holder", RETRY_TIME)).await.unwrap_err(),
                 producer.send("record").await.unwrap().await.unwrap_err(),

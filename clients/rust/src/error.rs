@@ -100,6 +100,8 @@ pub enum ErrorDetail {
         /// The time after which the lease expires unless it is renewed.
         expires_in: Duration,
     },
+    /// For [`ErrorCode::EpochMismatch`]: the stream's epoch.
+    Epoch(u64),
 }
 
 impl ErrorDetail {
@@ -111,6 +113,7 @@ impl ErrorDetail {
             error_detail::Cause::Lease(lease) => {
                 Self::Lease { holder: lease.holder, expires_in: Duration::from_millis(lease.expires_in_ms) }
             }
+            error_detail::Cause::Epoch(epoch) => Self::Epoch(epoch),
         }
     }
 }
@@ -204,7 +207,8 @@ impl Error {
     /// It returns the acknowledgement of the last batch. The producer stays stopped.
     ///
     /// If the retry fails, the outcome is still unknown, and the new error offers a retry too. No retry can succeed
-    /// once the stream is deleted, and one may fail once the server has forgotten the writer.
+    /// once the stream is deleted, and one may fail once the server has forgotten the writer. For four minutes, an
+    /// idempotency key replaces a forgotten writer.
     #[must_use]
     pub fn retry(&self) -> Option<impl Future<Output = Result<AppendAck>> + Send + use<>> {
         self.cause.retry.clone().filter(|_| self.outcome == Outcome::Unknown).map(Retry::run)

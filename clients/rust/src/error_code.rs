@@ -58,12 +58,16 @@ codes! {
     ConsumerNotFound = "consumer_not_found";
     /// A record was encrypted with a different key.
     DecryptionFailed = "decryption_failed";
+    /// The stream has another epoch, which is in the error's detail. The request had no effect.
+    EpochMismatch = "epoch_mismatch";
     /// The stream has another fencing token.
     FencingTokenMismatch = "fencing_token_mismatch";
     /// No grant has this ID.
     GrantNotFound = "grant_not_found";
     /// The log is full, the tier is behind, or a leader or JWT key is missing. The request had no effect; retry later.
     HotServer = "hot_server";
+    /// The stream has stored other records with this idempotency key. The request had no effect.
+    IdempotencyKeyConflict = "idempotency_key_conflict";
     /// The request is well-formed but invalid. The message gives the reason.
     Invalid = "invalid";
     /// Another process holds the lease, or an append lacks the lease's fencing token.

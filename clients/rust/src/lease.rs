@@ -6,12 +6,12 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use crate::caller::{Caller, Idempotency, TIMEOUT_MAX};
+use crate::caller::{Caller, Idempotency, TIMEOUT_MAX, TIMEOUT_MIN};
 use crate::error::{Error, Failure, Outcome, Result};
 use crate::error_code::ErrorCode;
 use crate::proto::lease_service_client::LeaseServiceClient;
-use crate::proto::{AcquireLeaseRequest, ReleaseLeaseRequest, RenewLeaseRequest};
-use crate::runtime::lock;
+use crate::proto::{AcquireLeaseRequest, AcquireLeaseResponse, ReleaseLeaseRequest, RenewLeaseRequest};
+use crate::runtime::{lock, random_id};
 use crate::target::Target;
 
 /// The settings of a [`Lease`].
@@ -22,7 +22,7 @@ pub struct LeaseOptions {
     pub holder: String,
     /// The time for which the lease lasts without renewal, from one second to one hour.
     pub duration: Duration,
-    /// The time to wait if another process holds the lease, at most one minute.
+    /// The time to wait if another process holds the lease. [`Duration::MAX`] waits indefinitely.
     pub wait: Duration,
 }
 
@@ -41,17 +41,21 @@ impl LeaseOptions {
 
 /// The right to be a stream's only writer. It is renewed after each third of its duration.
 ///
-/// Only the fencing token makes appends safe, because a process can be paused after it has checked [`Self::is_held`].
-/// Dropping the lease stops the renewals, so that it expires.
+/// A process can be paused after it has checked [`Self::is_held`]. Appends are therefore safe only with the fencing
+/// token, or in other streams with the generation as their epoch. Dropping the lease stops the renewals, so that it
+/// expires.
 ///
 /// ```no_run
-/// # async fn example(stream: millrace_client::StreamClient) -> millrace_client::Result<()> {
+/// # use millrace_client::StreamClient;
+/// # async fn example(stream: StreamClient, account: StreamClient) -> millrace_client::Result<()> {
 /// use std::time::Duration;
 /// use millrace_client::{Conditions, LeaseOptions};
 ///
 /// let lease = stream.acquire_lease(LeaseOptions::new("worker-1", Duration::from_secs(10))).await?;
 /// let conditions = Conditions::default().with_fencing_token(lease.token());
 /// stream.append_with(vec!["from the only writer".into()], conditions).await?;
+/// let conditions = Conditions::default().with_epoch(lease.generation());
+/// account.append_with(vec!["to another stream".into()], conditions).await?;
 /// lease.release().await
 /// # }
 /// ```
@@ -74,17 +78,8 @@ struct State {
 
 impl Lease {
     pub(crate) async fn acquire(target: Target, options: LeaseOptions) -> Result<Self> {
-        let LeaseOptions { holder, duration, wait } = options;
-        let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        let basin = target.basin.clone();
-        let stream = target.stream.clone();
-        let request =
-            AcquireLeaseRequest { basin, stream, holder, duration_ms: millis(duration), wait_ms: millis(wait) };
-        target.find_route().await?;
-        let renewed_at = Mutex::new(Instant::now());
-        let attempts = target.caller.attempts(Idempotency::NotIdempotent);
-        let rpc = |channel, request| async move { LeaseServiceClient::new(channel).acquire_lease(request).await };
-        let response = attempts.with_timeout(wait.saturating_add(TIMEOUT_MAX)).call(request, rpc).await?;
+        let Grant { response, sent_at } = wait_for_grant(&target, options).await?;
+        let renewed_at = Mutex::new(sent_at);
         let lease = response.lease.ok_or_else(|| Error::invalid_response("the lease is missing"))?;
         let duration = Duration::from_millis(lease.duration_ms);
         let state = Arc::new(State { target, token: response.token, duration, renewed_at, loss: Failure::default() });
@@ -103,6 +98,9 @@ impl Lease {
     }
 
     /// Returns a number that grows with each grant of the stream's lease. It is not consecutive.
+    ///
+    /// As the [epoch](crate::Conditions::epoch) of appends, it guards any number of other streams. A former holder can
+    /// append to each of them until the new holder has.
     #[must_use]
     pub const fn generation(&self) -> u64 {
         self.generation
@@ -125,7 +123,8 @@ impl Lease {
     ///
     /// # Errors
     ///
-    /// Fails with `lease_lost` if the lease is no longer held. After any other error, it expires by itself.
+    /// Fails with `lease_lost` if the lease is no longer held, unless an earlier attempt of this call may have ended
+    /// it. After any other error, it expires by itself.
     pub async fn release(self) -> Result<()> {
         self.renewals.abort();
         let State { target, token, .. } = &*self.state;
@@ -133,7 +132,10 @@ impl Lease {
         let stream = target.stream.clone();
         let request = ReleaseLeaseRequest { basin, stream, token: token.clone() };
         let rpc = |channel, request| async move { LeaseServiceClient::new(channel).release_lease(request).await };
-        target.caller.call(Idempotency::NotIdempotent, request, rpc).await.map(drop)
+        match target.caller.call(Idempotency::Idempotent, request, rpc).await {
+            Err(error) if error.code() == ErrorCode::LeaseLost && error.outcome() == Outcome::Unknown => Ok(()),
+            result => result.map(drop),
+        }
     }
 }
 
@@ -180,6 +182,54 @@ impl State {
     }
 }
 
+/// The successful response to an acquisition.
+struct Grant {
+    response: AcquireLeaseResponse,
+    /// The time before its request was sent. That request has started the lease, or has renewed it as a repeat.
+    sent_at: Instant,
+}
+
+/// Repeats the acquisition until it succeeds, or until the wait is over.
+async fn wait_for_grant(target: &Target, LeaseOptions { holder, duration, wait }: LeaseOptions) -> Result<Grant> {
+    let started_at = Instant::now();
+    let remaining = || wait.saturating_sub(started_at.elapsed());
+    target.find_route().await?;
+    // Without the ID, a repeat is still safe. It only has to wait for a lease that a lost request has acquired.
+    let attempt_id = if target.caller.has_level_5().await? { random_id() } else { String::new() };
+    let basin = target.basin.clone();
+    let stream = target.stream.clone();
+    let request = AcquireLeaseRequest { basin, stream, holder, duration_ms: millis(duration), wait_ms: 0, attempt_id };
+    let sent_at = Mutex::new(started_at);
+    let rpc = |channel, request: AcquireLeaseRequest| {
+        *lock(&sent_at) = Instant::now();
+        let request = AcquireLeaseRequest { wait_ms: millis(remaining().min(REQUEST_WAIT_MAX)), ..request };
+        async move { LeaseServiceClient::new(channel).acquire_lease(request).await }
+    };
+    let timeout = wait.min(REQUEST_WAIT_MAX) + TIMEOUT_MIN;
+    let mut attempts = target.caller.attempts(Idempotency::Idempotent).with_timeout(timeout);
+    let mut outcome = Outcome::NoEffect;
+    loop {
+        let error = match attempts.call(request.clone(), rpc).await {
+            Ok(response) => return Ok(Grant { response, sent_at: *lock(&sent_at) }),
+            Err(error) => error,
+        };
+        if error.outcome() == Outcome::Unknown {
+            outcome = Outcome::Unknown;
+        }
+        if error.code() != ErrorCode::LeaseHeld || millis(remaining()) == 0 {
+            return Err(error.with_outcome(outcome));
+        }
+        attempts.record_progress();
+    }
+}
+
+fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
 fn expired() -> Error {
     Error::from_code(ErrorCode::LeaseLost, Outcome::Unknown, "the lease could not be renewed before it expired")
 }
+
+/// A longer wait takes several requests. Their timeouts reveal a frozen node even behind a proxy.
+const REQUEST_WAIT_MAX: Duration = Duration::from_secs(5);

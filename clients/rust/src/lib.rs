@@ -18,7 +18,9 @@ mod connection;
 mod discovery;
 mod error;
 mod error_code;
+mod feature_level;
 mod guarantees;
+mod idempotency_key;
 mod lease;
 mod listing;
 mod liveness;
@@ -96,6 +98,7 @@ pub use self::error::{Error, ErrorDetail, ErrorKind, Outcome, Result, SignedOut}
 pub use self::error_code::ErrorCode;
 #[cfg(not(feature = "raw"))]
 use self::generated as proto;
+pub use self::idempotency_key::IDEMPOTENCY_KEY_BYTES_MAX;
 pub use self::lease::{Lease, LeaseOptions};
 pub use self::listing::{BasinInfo, Consumer, ConsumerLag, ConsumerStart, Page, StreamDescription, StreamInfo};
 pub use self::pager::Listing;
@@ -103,7 +106,7 @@ pub use self::position::{AppendAck, Position};
 pub use self::producer::{Producer, ProducerOptions, RecordAck, Tally, Ticket};
 pub use self::reader::{ReadOptions, Reader, Start};
 pub use self::record::{
-    AppendRecord, BATCH_BYTES_MAX, BATCH_RECORDS_MAX, Conditions, Header, ReadBatch, SequencedRecord,
+    AppendRecord, BATCH_BYTES_MAX, BATCH_RECORDS_MAX, Conditions, EPOCH_MAX, Header, ReadBatch, SequencedRecord,
 };
 pub use self::resource_config::{BasinConfig, Cipher, Compaction, Retention, StreamConfig, StreamField, Timestamping};
 pub use self::seek::{Seek, SeekTarget};

@@ -5,7 +5,7 @@
 //! is only slow still responds. A node is suspected if it sends nothing, or reports that it has lost its cluster, while
 //! another node responds. That node is the *witness*. It shows that the fault is not in the client or its link.
 //!
-//! A suspicion closes no connection. Only the calls that wait for [`suspicion`] end, and they are repeated.
+//! A suspicion closes no connection. Only the calls that wait for [`suspicion`] end. They are repeated if that is safe.
 
 use std::future::pending;
 use std::sync::atomic::Ordering;

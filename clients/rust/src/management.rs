@@ -12,7 +12,7 @@ use crate::proto::record_service_client::RecordServiceClient;
 impl Caller {
     /// Makes a call that names its object without a condition, so that a repeat could hit a newer object.
     ///
-    /// Such a call cannot leave a frozen node. A `Ping`, which can, therefore first finds a node that responds.
+    /// At a frozen node, such a call fails with an unknown outcome. A `Ping` therefore first finds a live node.
     pub(crate) async fn change_once<R: Clone, T, F>(&self, request: R, rpc: impl Fn(Channel, R) -> F) -> Result<T>
     where
         F: Future<Output = Result<Response<T>, Status>>,

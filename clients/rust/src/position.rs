@@ -28,4 +28,7 @@ pub struct AppendAck {
     pub end: Position,
     /// The stream's tail, which is at or after `end`.
     pub tail: Position,
+    /// True if an earlier append with the same idempotency key has stored the batch, at these positions. That append
+    /// can also be an earlier attempt of this call.
+    pub is_repeat: bool,
 }

@@ -10,8 +10,9 @@ use std::sync::Arc;
 
 use futures_util::FutureExt as _;
 
-use self::queue::SharedQueue;
 pub use self::queue::{RecordAck, Tally, Ticket};
+use self::queue::{SharedQueue, UnsentBatch};
+use crate::caller::Caller;
 use crate::error::{Error, Result};
 use crate::record::AppendRecord;
 use crate::record::{BATCH_RECORDS_MAX, Conditions, check_batch};
@@ -93,6 +94,7 @@ impl ProducerOptions {
 /// ```
 #[derive(Debug)]
 pub struct Producer {
+    caller: Caller,
     queue: Arc<SharedQueue>,
 }
 
@@ -101,9 +103,10 @@ impl Producer {
         let queue = Arc::new(SharedQueue::new(options.buffer_bytes, options.batch_records_max));
         let in_flight_max = options.batches_in_flight_max.clamp(1, WINDOW_BATCHES_MAX);
         let loss_log = LossLog { queue: Arc::clone(&queue), stream: target.stream.clone() };
+        let caller = target.caller.clone();
         let sender = sender::Sender::new(target, Arc::clone(&queue), options.conditions, in_flight_max);
         tokio::spawn(sender.run().map(move |()| drop(loss_log)));
-        Self { queue }
+        Self { caller, queue }
     }
 
     /// Waits for room in the buffer, and queues a record. Await the ticket to get its position.
@@ -126,7 +129,25 @@ impl Producer {
     /// Fails if the producer has failed, or if the records do not fit into a batch.
     pub async fn send_batch(&self, records: Vec<AppendRecord>) -> Result<Ticket> {
         let metered_bytes = check_batch(&records)?;
-        self.queue.push_batch(records, metered_bytes).await
+        self.queue.push_batch(UnsentBatch { records, key: None }, metered_bytes).await
+    }
+
+    /// Like [`Self::send_batch`], with the idempotency key of [`append_once`](crate::StreamClient::append_once).
+    ///
+    /// A repeat keeps its original positions, which can precede those of records that were queued before it.
+    ///
+    /// # Errors
+    ///
+    /// Also fails if the key is invalid, or if the cluster's feature level is unknown or below 5. That does not stop
+    /// the producer. `idempotency_key_conflict` is an error of the ticket, and does.
+    pub async fn send_batch_once(
+        &self,
+        idempotency_key: impl Into<String>,
+        records: Vec<AppendRecord>,
+    ) -> Result<Ticket> {
+        let metered_bytes = check_batch(&records)?;
+        let key = Some(self.caller.check_key(idempotency_key.into()).await?);
+        self.queue.push_batch(UnsentBatch { records, key }, metered_bytes).await
     }
 
     /// Waits until all records that were queued before this call are stored.

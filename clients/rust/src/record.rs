@@ -12,6 +12,8 @@ use crate::proto;
 pub const BATCH_RECORDS_MAX: usize = 1000;
 /// The maximum metered size of a batch, and therefore of a record, in bytes.
 pub const BATCH_BYTES_MAX: usize = 1 << 20;
+/// The highest epoch. JSON represents all numbers up to it exactly.
+pub const EPOCH_MAX: u64 = (1 << 53) - 1;
 /// The largest response with records that the client accepts. A batch from a Kafka producer can exceed 1 MiB.
 pub(crate) const RESPONSE_BYTES_MAX: usize = 128 << 20;
 
@@ -59,6 +61,11 @@ pub struct Conditions {
     pub fencing_token: Option<String>,
     /// The sequence number that the first record must get.
     pub match_seq_num: Option<u64>,
+    /// The writer's epoch, such as [`Lease::generation`](crate::Lease::generation), or 0 for none.
+    ///
+    /// A stream remembers the highest epoch of its stored appends, and rejects records with a lower one or none.
+    /// Raising it needs the operation `fence`. An epoch needs feature level 5, and is at most [`EPOCH_MAX`].
+    pub epoch: u64,
 }
 
 /// Consecutive records of one stream.
@@ -82,6 +89,12 @@ impl Conditions {
     #[must_use]
     pub fn with_match_seq_num(self, match_seq_num: u64) -> Self {
         Self { match_seq_num: Some(match_seq_num), ..self }
+    }
+
+    /// Sets [`Self::epoch`].
+    #[must_use]
+    pub fn with_epoch(self, epoch: u64) -> Self {
+        Self { epoch, ..self }
     }
 }
 

@@ -32,6 +32,10 @@ pub(crate) struct Router {
     pub(crate) silence_time: Duration,
     /// True while the task of [`discovery`](crate::discovery) runs.
     pub(crate) is_discovering: AtomicBool,
+    /// True once a node has reported [feature level](crate::feature_level) 5. A lower level can rise at any time.
+    pub(crate) has_level_5: AtomicBool,
+    /// Held during a check of the level, so that a burst of first calls sends one `Ping`.
+    pub(crate) level_check: tokio::sync::Mutex<()>,
     tls: Option<Arc<ClientConfig>>,
     advertised: Mutex<BTreeMap<String, Arc<Node>>>,
     /// The advertised nodes that the cluster has listed last. They are probed only when they are needed.
@@ -75,6 +79,8 @@ impl Router {
             is_routing,
             silence_time,
             is_discovering: AtomicBool::new(false),
+            has_level_5: AtomicBool::new(false),
+            level_check: tokio::sync::Mutex::default(),
             tls,
             advertised: Mutex::default(),
             members: Mutex::default(),

@@ -12,9 +12,12 @@ use crate::lease::{Lease, LeaseOptions};
 use crate::listing::StreamDescription;
 use crate::position::{AppendAck, Position};
 use crate::producer::{Producer, ProducerOptions};
+use crate::proto::lease_service_client::LeaseServiceClient;
 use crate::proto::record_service_client::RecordServiceClient;
 use crate::proto::stream_service_client::StreamServiceClient;
-use crate::proto::{CheckTailRequest, DescribeStreamRequest, GetStreamRequest, ReconfigureStreamRequest};
+use crate::proto::{
+    CheckTailRequest, ClearEpochRequest, DescribeStreamRequest, GetStreamRequest, ReconfigureStreamRequest,
+};
 use crate::reader::{self, ReadOptions, Reader};
 use crate::record::{AppendRecord, Conditions, ReadBatch};
 use crate::resource_config::{StreamConfig, StreamField};
@@ -78,9 +81,51 @@ impl StreamClient {
     ///
     /// # Errors
     ///
-    /// Also fails with `fencing_token_mismatch` or `seq_num_mismatch`. [`Error::detail`] then has the stream's value.
+    /// Also fails with `fencing_token_mismatch`, `seq_num_mismatch` or `epoch_mismatch`. [`Error::detail`] then has the
+    /// stream's value. An epoch fails with `invalid` while the cluster's feature level is below 5.
     pub async fn append_with(&self, records: Vec<AppendRecord>, conditions: Conditions) -> Result<AppendAck> {
-        Box::pin(self.appender.append(&self.target, records, conditions)).await
+        Box::pin(self.appender.append(&self.target, records, conditions, None)).await
+    }
+
+    /// Like [`Self::append`], but any process can repeat the call with the same key, such as the ID of an order.
+    ///
+    /// Within the server's idempotency window, by default five minutes, the stream stores one batch for each key. A
+    /// repeat returns the original positions, with [`AppendAck::is_repeat`]. A rejected append does not use up its key.
+    ///
+    /// ```no_run
+    /// # async fn example(stream: millrace_client::StreamClient) -> millrace_client::Result<()> {
+    /// let first = stream.append_once("order-17", ["2 books"]).await?;
+    /// let second = stream.append_once("order-17", ["2 books"]).await?;
+    /// assert!(second.is_repeat && second.start == first.start);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Also fails with `idempotency_key_conflict` if the key belongs to other records. Fails with `invalid` unless the
+    /// key has 1 to 128 bytes, and while the cluster's feature level is below 5.
+    pub async fn append_once(
+        &self,
+        idempotency_key: impl Into<String>,
+        records: impl IntoIterator<Item = impl Into<AppendRecord>>,
+    ) -> Result<AppendAck> {
+        let records = records.into_iter().map(Into::into).collect();
+        self.append_once_with(idempotency_key, records, Conditions::default()).await
+    }
+
+    /// Like [`Self::append_once`], but only if the `conditions` hold. A repeat succeeds even if they no longer do.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Self::append_once`] and [`Self::append_with`].
+    pub async fn append_once_with(
+        &self,
+        idempotency_key: impl Into<String>,
+        records: Vec<AppendRecord>,
+        conditions: Conditions,
+    ) -> Result<AppendAck> {
+        Box::pin(self.appender.append(&self.target, records, conditions, Some(idempotency_key.into()))).await
     }
 
     /// Starts a producer. It connects when it gets its first record.
@@ -188,12 +233,29 @@ impl StreamClient {
 
     /// Acquires the stream's lease, and renews it in the background.
     ///
+    /// The call leaves a frozen node, and repeats a request whose response is lost. Below feature level 5, such a
+    /// repeat finds the lease held if the lost request has acquired it.
+    ///
     /// # Errors
     ///
-    /// Fails with `lease_held` if another process holds it. After an unknown outcome, the lease may stay unavailable
-    /// for its duration.
+    /// Fails with `lease_held` if another process holds it after [`LeaseOptions::wait`]. After an unknown outcome, the
+    /// lease may stay unavailable for its duration.
     pub async fn acquire_lease(&self, options: LeaseOptions) -> Result<Lease> {
         Box::pin(Lease::acquire(self.target.clone(), options)).await
+    }
+
+    /// Makes the stream forget its [epoch](Conditions::epoch), so that former writers can append again. It does nothing
+    /// if the stream has none. The credentials need the operation `fence`.
+    ///
+    /// # Errors
+    ///
+    /// Fails with `epoch_mismatch` if the stream's epoch is not `epoch`. [`Error::detail`] then has the stream's value.
+    /// An attempt with an unknown outcome is not repeated.
+    pub async fn clear_epoch(&self, epoch: u64) -> Result<()> {
+        self.target.caller.require_level_5("epochs").await?;
+        let request = ClearEpochRequest { basin: self.target.basin.clone(), stream: self.target.stream.clone(), epoch };
+        let rpc = |channel, request| async move { LeaseServiceClient::new(channel).clear_epoch(request).await };
+        self.target.caller.change_once(request, rpc).await.map(drop)
     }
 }
 

@@ -197,14 +197,15 @@ impl Subscription {
             concurrency: if is_named { concurrency } else { 0 },
             batch_records_max: if is_named { batch_records_max } else { 0 },
         };
-        let attempts = caller
-            .attempts(Idempotency::ReadOnly)
-            .with_timeout(SILENCE_MAX)
-            .with_transfer(Transfer::Download)
-            .leaving_suspects(is_named);
+        let attempts =
+            caller.attempts(Idempotency::ReadOnly).with_timeout(SILENCE_MAX).with_transfer(Transfer::Download);
         let mut session =
             Box::new(Session { caller, attempts, committer: committer.clone(), request, is_named, responses: None });
         session.responses = Some(session.start().await.map_err(without_effect)?);
+        if !is_named {
+            // A new session would skip records, so a false suspicion would end the subscription.
+            session.attempts.ignore_suspicions();
+        }
         let events = stream::try_unfold(session, move |mut session| async move {
             let committer = session.committer.clone();
             let event = tokio::select! {

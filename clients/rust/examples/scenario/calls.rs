@@ -1,10 +1,12 @@
 //! The mode `calls`, which starts a concurrent call for each command in the input.
 
 use std::collections::HashMap;
+use std::num::ParseIntError;
 use std::sync::Arc;
 
 use millrace_client::{
-    BasinClient, Client, Conditions, EncryptionKey, Error, Outcome, ProducerOptions, Result, StreamClient,
+    AppendAck, BasinClient, Client, Conditions, EncryptionKey, Error, ErrorDetail, Outcome, ProducerOptions, Result,
+    StreamClient,
 };
 use tokio::sync::mpsc::Receiver;
 use tokio::sync::{Mutex, Notify};
@@ -36,6 +38,13 @@ pub(crate) fn outcome(error: &Error) -> &'static str {
     if error.outcome() == Outcome::NoEffect { "no_effect" } else { "unknown" }
 }
 
+/// Logs the message of `error`, and returns the words that describe it in the output.
+pub(crate) fn report_failure(error: &Error) -> String {
+    eprintln!("{error}");
+    let words = format!("{} {}", outcome(error), error.code());
+    if let Some(ErrorDetail::Epoch(epoch)) = error.detail() { format!("{words} {epoch}") } else { words }
+}
+
 struct Dispatcher {
     client: Client,
     basin: BasinClient,
@@ -56,7 +65,11 @@ impl Dispatcher {
         match *words {
             [] => {}
             ["append", id, stream, body, ref options @ ..] => self.append(id, stream, body, options)?,
-            ["produce", id, stream, bodies] => self.start(id, None, produce(self.basin.stream(stream), bodies.into())),
+            ["produce", id, stream, bodies, ref options @ ..] => {
+                let produce =
+                    produce(self.basin.stream(stream), bodies.into(), conditions(options)?, option(options, "once="));
+                self.start(id, None, produce);
+            }
             ["cancel", id] => self.calls[id].cancelled.notify_one(),
             ["retry", id] => {
                 let call = Arc::clone(&self.calls[id]);
@@ -69,7 +82,7 @@ impl Dispatcher {
     }
 
     fn append(&mut self, id: &str, stream: &str, body: &str, options: &[&str]) -> InputResult {
-        let option = |prefix| options.iter().find_map(|option| option.strip_prefix(prefix)).map(str::to_owned);
+        let option = |prefix| option(options, prefix);
         let basin = option("basin=").map(|name| self.client.basin(name));
         let mut handle = basin.as_ref().unwrap_or(&self.basin).stream(stream);
         if let Some(key) = option("key=") {
@@ -79,17 +92,25 @@ impl Dispatcher {
             let key = [option("basin="), Some(stream.to_owned()), option("key="), option("token=")];
             handle = self.handles.entry(key).or_insert(handle).clone();
         }
-        let conditions = match option("match=") {
-            Some(seq_num) => Conditions::default().with_match_seq_num(seq_num.parse()?),
-            None => Conditions::default(),
-        };
+        let conditions = conditions(options)?;
+        let idempotency_key = option("once=");
         let records = vec![body.to_owned().into()];
-        let append = async move { Ok(handle.append_with(records, conditions).await?.start.seq_num) };
+        let append = async move {
+            match idempotency_key {
+                Some(key) => handle.append_once_with(key, records, conditions).await,
+                None => handle.append_with(records, conditions).await,
+            }
+        };
         self.start(id, option("token="), append);
         Ok(())
     }
 
-    fn start(&mut self, id: &str, token: Option<String>, action: impl Future<Output = Result<u64>> + Send + 'static) {
+    fn start(
+        &mut self,
+        id: &str,
+        token: Option<String>,
+        action: impl Future<Output = Result<AppendAck>> + Send + 'static,
+    ) {
         let call = Arc::new(Call { id: id.to_owned(), token, cancelled: Notify::new(), error: Mutex::default() });
         self.calls.insert(id.to_owned(), Arc::clone(&call));
         let action = ID.scope(id.to_owned(), action);
@@ -106,29 +127,50 @@ impl Call {
     async fn retry(&self) {
         let retry = self.error.lock().await.as_ref().and_then(Error::retry);
         match retry {
-            Some(retry) => self.report(retry.await.map(|ack| ack.end.seq_num - 1)).await,
+            Some(retry) => self.report(retry.await).await,
             None => println!("failed {} no_effect no_retry", self.id),
         }
     }
 
-    async fn report(&self, result: Result<u64>) {
+    async fn report(&self, result: Result<AppendAck>) {
         let mut last_error = self.error.lock().await;
         match result {
-            Ok(seq_num) => println!("ack {} {seq_num}", self.id),
+            Ok(ack) => {
+                println!("ack {} {}{}", self.id, ack.end.seq_num - 1, if ack.is_repeat { " repeat" } else { "" })
+            }
             Err(error) => {
-                println!("failed {} {} {}", self.id, outcome(&error), error.code());
+                println!("failed {} {}", self.id, report_failure(&error));
                 *last_error = Some(error);
             }
         }
     }
 }
 
-/// Returns the sequence number of the last record.
-async fn produce(stream: StreamClient, bodies: String) -> Result<u64> {
-    let producer = stream.producer(ProducerOptions::default());
+fn option(options: &[&str], prefix: &str) -> Option<String> {
+    options.iter().find_map(|option| option.strip_prefix(prefix)).map(str::to_owned)
+}
+
+fn conditions(options: &[&str]) -> Result<Conditions, ParseIntError> {
+    let number = |prefix| option(options, prefix).map(|text| text.parse::<u64>()).transpose();
+    let mut conditions = Conditions::default().with_epoch(number("epoch=")?.unwrap_or(0));
+    conditions.match_seq_num = number("match=")?;
+    Ok(conditions)
+}
+
+/// Returns the last acknowledgement. With a `key`, the first body is a batch with that idempotency key.
+async fn produce(
+    stream: StreamClient,
+    bodies: String,
+    conditions: Conditions,
+    mut key: Option<String>,
+) -> Result<AppendAck> {
+    let producer = stream.producer(ProducerOptions::default().with_conditions(conditions));
     for body in bodies.split(',') {
-        producer.send(body.to_owned()).await?;
+        match key.take() {
+            Some(key) => producer.send_batch_once(key, vec![body.to_owned().into()]).await?,
+            None => producer.send(body.to_owned()).await?,
+        };
     }
     producer.flush().await?;
-    Ok(producer.tally().last.map_or(0, |ack| ack.end.seq_num - 1))
+    Ok(producer.tally().last.expect("there is at least one body"))
 }

@@ -3,30 +3,36 @@
 use std::time::Duration;
 
 use millrace_client::{
-    BasinClient, BasinConfig, Cipher, Client, Compaction, ConsumerStart, Error, Listing, Names, ReadOptions, Retention,
-    Scope, Seek, SeekTarget, Start, StreamConfig, StreamField, Timestamping, TokenOptions,
+    BasinClient, BasinConfig, Cipher, Client, Compaction, ConsumerStart, Error, Lease, LeaseOptions, Listing, Names,
+    ReadOptions, Retention, Scope, Seek, SeekTarget, Start, StreamConfig, StreamField, Timestamping, TokenOptions,
 };
 use tokio::sync::mpsc::Receiver;
 
-use crate::calls::outcome;
+use crate::calls::report_failure;
 
 type AnyResult<T> = Result<T, Box<dyn std::error::Error>>;
 
 pub(crate) async fn run(client: Client, basin: BasinClient, mut lines: Receiver<String>) -> AnyResult<()> {
+    let mut leases = Vec::new();
     while let Some(line) = lines.recv().await {
         let words: Vec<_> = line.split(' ').collect();
-        match Box::pin(run_command(&client, &basin, &words)).await {
+        match Box::pin(run_command(&client, &basin, &mut leases, &words)).await {
             Ok(output) => println!("ok {output}"),
             Err(error) => {
                 let error = error.downcast::<Error>()?;
-                println!("failed {} {}", outcome(&error), error.code());
+                println!("failed {}", report_failure(&error));
             }
         }
     }
     Ok(())
 }
 
-async fn run_command(client: &Client, basin: &BasinClient, words: &[&str]) -> AnyResult<String> {
+async fn run_command(
+    client: &Client,
+    basin: &BasinClient,
+    leases: &mut Vec<Lease>,
+    words: &[&str],
+) -> AnyResult<String> {
     match *words {
         ["basins", prefix] => return names(client.basins(prefix), |basin| basin.name).await,
         ["streams", prefix] => return names(basin.streams(prefix), |stream| stream.name).await,
@@ -36,6 +42,17 @@ async fn run_command(client: &Client, basin: &BasinClient, words: &[&str]) -> An
         ["describe-consumer", name] => return describe_consumer(basin, name).await,
         ["seek", name, target, ref rest @ ..] => return seek(basin, name, target, rest).await,
         ["issue", id, prefix, expires_at] => return issue(client, basin, id, prefix, expires_at.parse()?).await,
+        ["acquire", name, holder, duration_ms, wait_ms] => {
+            let options = LeaseOptions::new(holder, Duration::from_millis(duration_ms.parse()?));
+            let lease =
+                basin.stream(name).acquire_lease(options.with_wait(Duration::from_millis(wait_ms.parse()?))).await?;
+            let output = format!("{} {}", lease.generation(), lease.token());
+            leases.push(lease);
+            return Ok(output);
+        }
+        ["release"] => leases.pop().ok_or("there is no lease")?.release().await?,
+        ["await-loss"] => drop(leases.last().ok_or("there is no lease")?.lost().await),
+        ["clear-epoch", name, epoch] => basin.stream(name).clear_epoch(epoch.parse()?).await?,
         ["revoke", id] => client.revoke_token(id).await?,
         ["revoke-alone", id] => client.revoke_token_keeping_issued(id).await?,
         ["ensure-basin", name] => drop(client.ensure_basin(name, basin_config()).await?),

@@ -29,7 +29,7 @@ pub(super) struct Requester<'a> {
 
 impl<'a> Requester<'a> {
     pub(super) fn new(target: &'a Target) -> Self {
-        Self { target, attempts: target.caller.attempts(Idempotency::Idempotent).leaving_suspects(true) }
+        Self { target, attempts: target.caller.attempts(Idempotency::Idempotent) }
     }
 
     pub(super) async fn secrets(&self) -> Result<Secrets> {

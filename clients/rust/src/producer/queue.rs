@@ -11,6 +11,7 @@ use tokio::sync::{Notify, Semaphore, oneshot};
 use tracing::warn;
 
 use crate::error::{Error, Failure, Outcome, Result};
+use crate::idempotency_key::IdempotencyKey;
 use crate::position::AppendAck;
 use crate::record::AppendRecord;
 use crate::record::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX};
@@ -58,10 +59,17 @@ impl Future for Ticket {
     }
 }
 
-/// A batch that has not been sent.
+/// The content of a batch that has not been sent.
+#[derive(Debug)]
+pub(super) struct UnsentBatch {
+    pub(super) records: Vec<AppendRecord>,
+    pub(super) key: Option<IdempotencyKey>,
+}
+
+/// A batch in the queue.
 #[derive(Debug)]
 pub(super) struct QueuedBatch {
-    pub(super) records: Vec<AppendRecord>,
+    pub(super) unsent: UnsentBatch,
     pub(super) receipt: Receipt,
     metered_bytes: usize,
     /// True once no record can be added.
@@ -125,27 +133,28 @@ impl SharedQueue {
             |batch: &&mut QueuedBatch| !batch.is_sealed && batch.metered_bytes + metered_bytes <= BATCH_BYTES_MAX;
         let (Some(batch), Some(result)) = (batches.back_mut().filter(fits), newest) else {
             self.changed.notify_one();
-            return Ok(queue.start_batch(vec![record], metered_bytes, buffer_bytes, self.batch_records_max == 1));
+            let unsent = UnsentBatch { records: vec![record], key: None };
+            return Ok(queue.start_batch(unsent, metered_bytes, buffer_bytes, self.batch_records_max == 1));
         };
         let ticket = Ticket { batch: result.clone(), index: batch.receipt.records };
         *records_count += 1;
-        batch.records.push(record);
+        batch.unsent.records.push(record);
         batch.metered_bytes += metered_bytes;
         batch.receipt.records += 1;
         batch.receipt.buffer_bytes += buffer_bytes;
-        if batch.records.len() == self.batch_records_max {
+        if batch.unsent.records.len() == self.batch_records_max {
             batch.is_sealed = true;
             self.changed.notify_one();
         }
         Ok(ticket)
     }
 
-    pub(super) async fn push_batch(&self, records: Vec<AppendRecord>, metered_bytes: usize) -> Result<Ticket> {
-        let buffer_bytes = self.reserve(metered_bytes + size_of_val(records.as_slice())).await;
+    pub(super) async fn push_batch(&self, unsent: UnsentBatch, metered_bytes: usize) -> Result<Ticket> {
+        let buffer_bytes = self.reserve(metered_bytes + size_of_val(unsent.records.as_slice())).await;
         let mut queue = lock(&self.queue);
         self.check_running()?;
         self.changed.notify_one();
-        Ok(queue.start_batch(records, metered_bytes, buffer_bytes, true))
+        Ok(queue.start_batch(unsent, metered_bytes, buffer_bytes, true))
     }
 
     /// Removes the oldest batch. One that could still grow is removed only if `accepts_partial` is true.
@@ -182,11 +191,11 @@ impl SharedQueue {
     }
 
     /// Fails the batches that are `in_flight`, each with its outcome, and all queued and later ones with no effect.
-    /// `to_error` gets the records of the queued batches.
+    /// `to_error` gets the queued batches.
     pub(super) fn fail(
         &self,
         mut in_flight: Vec<(Receipt, Outcome)>,
-        to_error: impl FnOnce(Vec<Vec<AppendRecord>>) -> Error,
+        to_error: impl FnOnce(Vec<UnsentBatch>) -> Error,
     ) {
         let mut queue = lock(&self.queue);
         let unknown = in_flight.iter().filter(|(_, outcome)| *outcome == Outcome::Unknown);
@@ -194,7 +203,7 @@ impl SharedQueue {
         let outcome = if queue.tally.unknown > 0 { Outcome::Unknown } else { Outcome::NoEffect };
         let mut unsent = Vec::new();
         for batch in queue.batches.drain(..) {
-            unsent.push(batch.records);
+            unsent.push(batch.unsent);
             in_flight.push((batch.receipt, Outcome::NoEffect));
         }
         let error = to_error(unsent);
@@ -248,7 +257,7 @@ impl SharedQueue {
 impl Queue {
     fn start_batch(
         &mut self,
-        records: Vec<AppendRecord>,
+        unsent: UnsentBatch,
         metered_bytes: usize,
         buffer_bytes: usize,
         is_sealed: bool,
@@ -257,9 +266,9 @@ impl Queue {
             previous.is_sealed = true;
         }
         let (result, receiver) = oneshot::channel();
-        let receipt = Receipt { result, records: records.len() as u64, buffer_bytes };
+        let receipt = Receipt { result, records: unsent.records.len() as u64, buffer_bytes };
         self.records_count += receipt.records;
-        self.batches.push_back(QueuedBatch { records, receipt, metered_bytes, is_sealed });
+        self.batches.push_back(QueuedBatch { unsent, receipt, metered_bytes, is_sealed });
         Ticket { batch: self.newest.insert(receiver.shared()).clone(), index: 0 }
     }
 }
@@ -279,7 +288,7 @@ mod tests {
 
     fn ack(start: u64, end: u64) -> AppendAck {
         let at = |seq_num| Position { seq_num, timestamp: 0 };
-        AppendAck { start: at(start), end: at(end), tail: at(end) }
+        AppendAck { start: at(start), end: at(end), tail: at(end), is_repeat: false }
     }
 
     #[test]
@@ -288,9 +297,9 @@ mod tests {
         for body_bytes in [1, 1, 1, BATCH_BYTES_MAX - 17, 1, 0] {
             push(&queue, body_bytes).unwrap().unwrap();
         }
-        let sealed: Vec<_> = std::iter::from_fn(|| queue.pop(false)).map(|batch| batch.records.len()).collect();
+        let sealed: Vec<_> = std::iter::from_fn(|| queue.pop(false)).map(|batch| batch.unsent.records.len()).collect();
         assert_eq!(sealed, [3, 2]);
-        assert_eq!(queue.pop(true).unwrap().records.len(), 1);
+        assert_eq!(queue.pop(true).unwrap().unsent.records.len(), 1);
     }
 
     #[test]

@@ -7,14 +7,14 @@ use futures_util::{StreamExt as _, TryFutureExt as _, stream};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::queue::{Receipt, SharedQueue};
+use super::queue::{Receipt, SharedQueue, UnsentBatch};
 use crate::appender::offer_retry;
 use crate::attempt::operation;
 use crate::caller::{Attempts, Idempotency};
 use crate::codec;
 use crate::error::{Error, Result};
 use crate::proto::{AppendResponse, Intent};
-use crate::record::{AppendRecord, Conditions, share_batch};
+use crate::record::{Conditions, share_batch};
 use crate::target::Target;
 use crate::watchdog::{Transfer, Watchdog};
 use crate::window::{TAIL_AGE_MAX, Window};
@@ -37,7 +37,7 @@ pub(super) struct Sender {
 
 impl Sender {
     pub(super) fn new(target: Target, queue: Arc<SharedQueue>, conditions: Conditions, in_flight_max: usize) -> Self {
-        let attempts = target.caller.attempts(Idempotency::Idempotent).leaving_suspects(true);
+        let attempts = target.caller.attempts(Idempotency::Idempotent);
         let window = Window::new();
         Self {
             target,
@@ -63,8 +63,8 @@ impl Sender {
             let outcomes = (0..).map(|index| self.window.outcome(index));
             let in_flight = self.receipts.drain(..).zip(outcomes).collect();
             queue.fail(in_flight, |unsent| {
-                for records in unsent {
-                    self.push(records);
+                for batch in unsent {
+                    self.push(batch);
                 }
                 offer_retry(error, &self.target, self.stream_id, self.window)
             });
@@ -75,6 +75,7 @@ impl Sender {
         if !self.wait_for_batch().await {
             return Ok(());
         }
+        self.target.caller.check_epoch(self.conditions.epoch).await?;
         let location = self.target.locate(Intent::Append).await?;
         self.stream_id = location.stream_id;
         self.window.set_tail(location.tail.seq_num);
@@ -161,16 +162,16 @@ impl Sender {
     fn fill_window(&mut self) {
         while self.window.has_room() && self.window.len() < self.in_flight_max {
             let Some(batch) = self.queue.pop(self.window.len() < PARTIAL_BATCHES_MAX) else { return };
-            self.push(batch.records);
+            self.push(batch.unsent);
             self.receipts.push_back(batch.receipt);
         }
     }
 
-    fn push(&mut self, records: Vec<AppendRecord>) {
+    fn push(&mut self, UnsentBatch { records, key }: UnsentBatch) {
         let conditions = self.conditions.clone();
         let count = records.len() as u64;
         self.conditions.match_seq_num = conditions.match_seq_num.map(|seq_num| seq_num.saturating_add(count));
-        self.window.push(share_batch(records), conditions);
+        self.window.push(share_batch(records), conditions, key);
     }
 
     /// Completes the oldest batch. Returns true if the session should drain and move to the leader or its worker.

@@ -74,7 +74,7 @@ impl Committer {
         if self.0.member.update(|member| member.pending().is_empty()) {
             return Ok(());
         }
-        let mut attempts = self.0.caller.attempts(Idempotency::Idempotent).leaving_suspects(true);
+        let mut attempts = self.0.caller.attempts(Idempotency::Idempotent);
         let mut invalid = None;
         // Each attempt takes the latest acknowledgements, so an unavailable group does not stop those of the others.
         loop {
