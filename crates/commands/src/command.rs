@@ -17,6 +17,8 @@ pub enum ClientCommand {
     ///
     /// After a failure or Ctrl-C, the command reports how many records were acknowledged, and how many of the following
     /// ones have an unknown outcome. If there are any of those, the exit status is 4.
+    ///
+    /// With --idempotency-key, the whole input is one atomic batch, and the command is safe to run again.
     Append(append::AppendArgs),
     /// Print the records of a stream
     ///

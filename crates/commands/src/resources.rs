@@ -7,6 +7,7 @@ mod by_prefix;
 mod config;
 pub(crate) mod consumer;
 mod description;
+mod epoch;
 pub(crate) mod grant;
 pub(crate) mod guarantees;
 pub(crate) mod lease;

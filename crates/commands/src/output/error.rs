@@ -81,6 +81,7 @@ fn describe_call(error: &client::Error) -> String {
     let text = match error.detail() {
         Some(ErrorDetail::FencingToken(token)) => format!("the fencing token of the stream is `{token}`"),
         Some(ErrorDetail::NextSeqNum(next)) => format!("the next sequence number of the stream is {next}"),
+        Some(ErrorDetail::Epoch(epoch)) => format!("the epoch of the stream is {epoch}"),
         Some(ErrorDetail::Tail(tail)) => {
             format!("the start is beyond the tail, which is sequence number {}", tail.seq_num)
         }
@@ -163,6 +164,12 @@ const CODE_HINTS: &[(Code, &str)] = &[
     ),
     (Code::DecryptionFailed, "pass the key that the records were appended with"),
     (Code::LeaseHeld, "wait for the end of the lease. Its holder appends with --fencing-token"),
+    (
+        Code::EpochMismatch,
+        "only a writer with at least that --epoch may append. If the epoch is wrong, remove it with `millrace stream \
+         clear-epoch`",
+    ),
+    (Code::IdempotencyKeyConflict, "to repeat that append, pass the same records; for new records, choose a new key"),
 ];
 
 #[cfg(test)]

@@ -1,7 +1,8 @@
 //! `millrace append`: streams lines to a stream, and reports the outcome of every record.
 //!
 //! One thread reads and parses the input, and the main thread passes the records to a producer. All queues are
-//! bounded, so memory use does not depend on the size of the input.
+//! bounded, so memory use does not depend on the size of the input. With an idempotency key, the main thread first
+//! collects all records, which must fit into one batch.
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -10,14 +11,15 @@ use std::time::Duration;
 use anyhow::Context;
 use api::Code;
 use client::proto::Intent;
-use client::{Producer, ProducerOptions};
+use client::{AppendRecord, Producer, ProducerOptions};
 use serde::Serialize;
 use serde_json::Value;
 use tokio::sync::mpsc;
 
-use super::flags::{ConditionArgs, KeyArgs, keyed_handle};
+use super::flags::{ConditionArgs, KeyArgs, epoch_parser, keyed_handle, parse_idempotency_key};
 use super::input::{InputFormat, LineBatcher};
 use crate::address::StreamAddress;
+use crate::batch::BatchBuilder;
 use crate::connection::ConnectionArgs;
 use crate::duration::parse_duration;
 use crate::http::{HttpError, Request};
@@ -43,6 +45,14 @@ pub struct AppendArgs {
     commands: bool,
     #[command(flatten)]
     conditions: ConditionArgs,
+    /// Fail if the stream has a higher epoch, and otherwise raise it to this one, such as the generation of a lease.
+    /// The stream then also rejects records without an epoch
+    #[arg(long, value_parser = epoch_parser())]
+    epoch: Option<u64>,
+    /// Store the input as one batch of at most 1,000 records and 1 MiB, unless the stream has stored it with this key
+    /// within the server's idempotency window. The key has up to 128 bytes
+    #[arg(long, value_name = "KEY", value_parser = parse_idempotency_key)]
+    idempotency_key: Option<String>,
     #[command(flatten)]
     key: KeyArgs,
     /// Time for which to retry without an acknowledgement, for example during a restart or a failover
@@ -63,6 +73,9 @@ struct AppendTally {
     unknown: u64,
     first_seq_num: Option<u64>,
     last_seq_num: Option<u64>,
+    /// With an idempotency key: true if an earlier append has stored the records.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    is_repeat: Option<bool>,
 }
 
 pub(crate) async fn append(args: AppendArgs) -> anyhow::Result<()> {
@@ -75,7 +88,7 @@ pub(crate) async fn append(args: AppendArgs) -> anyhow::Result<()> {
         result = async { transfer(&args, file, producer.insert(open(&args).await?)).await } => result,
     };
     let tally = match &producer {
-        Some(producer) => finish(producer, &mut signals).await,
+        Some(producer) => finish(&args, producer, &mut signals).await,
         None => AppendTally::default(),
     };
     match result {
@@ -94,7 +107,7 @@ async fn open(args: &AppendArgs) -> anyhow::Result<Producer> {
     if has_key {
         check_encryption(args).await?;
     }
-    let conditions = args.conditions.conditions();
+    let conditions = args.conditions.conditions().with_epoch(args.epoch.unwrap_or(0));
     Ok(stream.producer(ProducerOptions::default().with_conditions(conditions).with_buffer_bytes(BUFFER_BYTES)))
 }
 
@@ -102,6 +115,15 @@ async fn open(args: &AppendArgs) -> anyhow::Result<Producer> {
 async fn transfer(args: &AppendArgs, file: File, producer: &Producer) -> anyhow::Result<()> {
     let (sender, mut batches) = mpsc::channel(BATCHES_QUEUED_MAX);
     let reading = InputThread::spawn(file, "appending", LineBatcher::new(args.format, args.commands, sender))?;
+    if let Some(key) = &args.idempotency_key {
+        let records = collect_batch(batches).await?;
+        // After an invalid line, the key must not be used up by the lines before it.
+        reading.join()?;
+        if let Some(records) = records {
+            producer.send_batch_once(key, records).await?.await?;
+        }
+        return Ok(());
+    }
     loop {
         let batch = tokio::select! {
             biased;
@@ -118,8 +140,24 @@ async fn transfer(args: &AppendArgs, file: File, producer: &Producer) -> anyhow:
     reading.join()
 }
 
+/// Returns all records of the input, unless it has none. Fails as soon as they exceed one batch.
+async fn collect_batch(mut parts: mpsc::Receiver<Vec<AppendRecord>>) -> anyhow::Result<Option<Vec<AppendRecord>>> {
+    let mut builder = BatchBuilder::default();
+    while let Some(part) = parts.recv().await {
+        for record in part {
+            if builder.push(record)?.is_some() {
+                let error =
+                    CommandError::new("with --idempotency-key, the input may have at most 1,000 records and 1 MiB");
+                let hint = "split the input, and give each part its own key; or use --match-seq-num instead of a key";
+                return Err(error.hint(hint).status(EXIT_USAGE).into());
+            }
+        }
+    }
+    Ok(builder.flush())
+}
+
 /// Waits for the outstanding acknowledgements, and returns the final outcome of the records.
-async fn finish(producer: &Producer, signals: &mut StopSignals) -> AppendTally {
+async fn finish(args: &AppendArgs, producer: &Producer, signals: &mut StopSignals) -> AppendTally {
     tokio::select! {
         () = signals.recv() => {}
         _ = tokio::time::timeout(FINISH_TIME_MAX, producer.flush()) => {}
@@ -133,6 +171,7 @@ async fn finish(producer: &Producer, signals: &mut StopSignals) -> AppendTally {
         unknown: tally.unknown,
         first_seq_num: tally.first.map(|ack| ack.start.seq_num),
         last_seq_num: tally.last.map(|ack| ack.end.seq_num.saturating_sub(1)),
+        is_repeat: args.idempotency_key.as_ref().map(|_| tally.last.is_some_and(|ack| ack.is_repeat)),
     }
 }
 
@@ -160,7 +199,12 @@ fn is_plaintext(listing: Result<Value, HttpError>, stream: &str) -> Result<bool,
 }
 
 fn success_text(stream: &StreamAddress, tally: &AppendTally) -> String {
-    format!("appended {} to {stream}{}", format_count(tally.acknowledged, "record"), seq_nums(tally))
+    let records = format_count(tally.acknowledged, "record");
+    if tally.is_repeat == Some(true) {
+        format!("repeat: {stream} already has {records} with this idempotency key{}", seq_nums(tally))
+    } else {
+        format!("appended {records} to {stream}{}", seq_nums(tally))
+    }
 }
 
 fn seq_nums(tally: &AppendTally) -> String {
@@ -187,10 +231,16 @@ fn report_failure(args: &AppendArgs, tally: &AppendTally, error: anyhow::Error) 
     let first = acknowledged + 1;
     let last = acknowledged + unknown;
     let records = if first == last { format!("record {first}") } else { format!("records {first} to {last}") };
-    let hint = format!(
-        "{records} of the input may have been appended, or may still be, and later ones were not; appending a record \
-         again can store it twice, unless both commands have --match-seq-num"
-    );
+    let hint = if args.idempotency_key.is_some() {
+        "the input may have been appended, or may still be; to store it once, run the same command again within the \
+         server's idempotency window, by default five minutes"
+            .to_owned()
+    } else {
+        format!(
+            "{records} of the input may have been appended, or may still be, and later ones were not; appending a \
+             record again can store it twice, unless both commands have --match-seq-num"
+        )
+    };
     error.context(CommandError::new(message).hint(hint).status(EXIT_UNKNOWN_OUTCOME))
 }
 

@@ -1,4 +1,4 @@
-//! Flags that several record commands share: append conditions and encryption keys.
+//! Flags that several record commands share: append conditions, idempotency keys and encryption keys.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use client::{Client, Conditions, EncryptionKey, StreamClient, text_file};
+use clap::builder::RangedU64ValueParser;
+use client::{Client, Conditions, EPOCH_MAX, EncryptionKey, IDEMPOTENCY_KEY_BYTES_MAX, StreamClient, text_file};
 use model::{FencingToken, InvalidName};
 
 use crate::address::StreamAddress;
@@ -34,6 +35,18 @@ impl ConditionArgs {
 
 pub(super) fn parse_fencing_token(text: &str) -> Result<FencingToken, InvalidName> {
     text.try_into()
+}
+
+pub(crate) fn epoch_parser() -> RangedU64ValueParser {
+    clap::value_parser!(u64).range(..=EPOCH_MAX)
+}
+
+/// An empty key is an error, because it usually comes from a variable that is not set.
+pub(super) fn parse_idempotency_key(text: &str) -> Result<String, String> {
+    match text.len() {
+        1..=IDEMPOTENCY_KEY_BYTES_MAX => Ok(text.to_owned()),
+        bytes => Err(format!("the key must have 1 to {IDEMPOTENCY_KEY_BYTES_MAX} bytes, not {bytes}")),
+    }
 }
 
 /// The key of an encrypted stream.

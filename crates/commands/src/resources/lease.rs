@@ -5,14 +5,14 @@ use std::time::Duration;
 use anyhow::Context;
 use client::proto::lease_service_client::LeaseServiceClient;
 use client::proto::{GetLeaseRequest, Lease, ReleaseLeaseRequest, RenewLeaseRequest};
-use client::{Client, Idempotency, LeaseOptions};
+use client::{Client, ErrorCode, Idempotency, LeaseOptions, Outcome};
 use serde_json::{Value, json};
 
 use crate::address::StreamAddress;
 use crate::connection::ConnectionArgs;
 use crate::duration::{InvalidDuration, Period};
 use crate::endpoint::RETRY_TIME;
-use crate::output::{OutputArgs, escape, fields};
+use crate::output::{OutputArgs, escape, fields, note};
 
 /// The arguments of `lease`.
 #[derive(Debug, clap::Args)]
@@ -28,6 +28,9 @@ pub struct LeaseArgs {
 #[derive(Debug, clap::Subcommand)]
 enum LeaseCommand {
     /// Acquire the lease of a stream, and print the fencing token to append with
+    ///
+    /// The lease's generation goes to standard error, and is a field of the JSON output. As the --epoch of `append`, it
+    /// guards other streams with the same lease.
     Acquire {
         /// The stream of the lease
         #[arg(value_name = "BASIN/STREAM")]
@@ -38,7 +41,7 @@ enum LeaseCommand {
         /// Time until the lease expires without renewal, from `1s` to `1h`
         #[arg(long, default_value = "30s", value_parser = parse_ms)]
         duration: u64,
-        /// Time to wait if the lease is held, up to `60s`
+        /// Time to wait if the lease is held
         #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = parse_ms)]
         wait: u64,
     },
@@ -61,7 +64,7 @@ enum LeaseCommand {
         /// The token that `lease acquire` printed
         fencing_token: String,
     },
-    /// Show the holder and expiry of a lease
+    /// Show the holder, generation and expiry of a lease
     Describe {
         /// The stream of the lease
         #[arg(value_name = "BASIN/STREAM")]
@@ -76,9 +79,13 @@ pub(crate) async fn run(args: LeaseArgs) -> anyhow::Result<()> {
         LeaseCommand::Release { stream, .. } => ("release", stream.clone()),
         LeaseCommand::Describe { stream } => ("describe", stream.clone()),
     };
+    let notes_generation = matches!(args.command, LeaseCommand::Acquire { .. }) && !args.output.json;
     let endpoint = args.connection.endpoint()?;
     let result = async { execute(&endpoint.connect(RETRY_TIME).await?, &address, args.command).await };
     let (value, text) = result.await.with_context(|| format!("cannot {verb} the lease of {address}"))?;
+    if notes_generation {
+        note(&format!("acquired the lease of {address} with generation {}", value["generation"]));
+    }
     args.output.print(&value, || text)
 }
 
@@ -96,7 +103,11 @@ async fn execute(client: &Client, address: &StreamAddress, command: LeaseCommand
         }
         LeaseCommand::Release { fencing_token: token, .. } => {
             let rpc = |channel, request| async move { LeaseServiceClient::new(channel).release_lease(request).await };
-            client.call(Idempotency::NotIdempotent, ReleaseLeaseRequest { basin, stream, token }, rpc).await?;
+            match client.call(Idempotency::Idempotent, ReleaseLeaseRequest { basin, stream, token }, rpc).await {
+                // An earlier attempt may have released the lease.
+                Err(error) if error.code() == ErrorCode::LeaseLost && error.outcome() == Outcome::Unknown => {}
+                result => _ = result?,
+            }
             Ok((json!({ "released": true }), format!("released the lease of {address}")))
         }
         LeaseCommand::Describe { .. } => {

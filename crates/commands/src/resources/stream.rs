@@ -6,14 +6,15 @@ use serde_json::{Map, Value, json};
 
 use super::by_prefix::{self, Change, Selection};
 use super::config::{StreamConfigArgs, stream_text};
-use super::description;
 use super::guarantees::{Guarantees, describe_removal};
 use super::listing::{Listing, PageArgs, state};
 use super::manager::{ConfirmArgs, Manager, ManagerArgs, cell};
+use super::{description, epoch};
 use crate::address::{StreamAddress, parse_basin_and_prefix};
 use crate::http::{HttpError, Request};
 use crate::mistakes::check_storage_class;
 use crate::output::{self, CommandError, EXIT_USAGE};
+use crate::records::flags::epoch_parser;
 
 /// The arguments of `stream`.
 #[derive(Debug, clap::Args)]
@@ -78,6 +79,18 @@ enum StreamCommand {
         target: TargetArgs,
         #[command(flatten)]
         confirm: ConfirmArgs,
+    },
+    /// Make a stream forget its epoch, so that it accepts appends with any epoch or none
+    ///
+    /// Former writers can then append again. Use it if a wrong epoch locks the rightful writer out. The command changes
+    /// nothing if the stream has no epoch.
+    ClearEpoch {
+        /// The stream
+        #[arg(value_name = "BASIN/STREAM")]
+        stream: StreamAddress,
+        /// The current epoch of the stream. The error of a rejected append reports it
+        #[arg(value_parser = epoch_parser())]
+        epoch: u64,
     },
 }
 
@@ -145,6 +158,7 @@ pub(crate) async fn run(args: StreamArgs) -> anyhow::Result<()> {
             }
             Target::Prefix(selection) => by_prefix::run(&args.manager, &selection, &Change::Delete, confirm.yes).await,
         },
+        StreamCommand::ClearEpoch { stream, epoch } => epoch::clear(&args.manager, &stream, epoch).await,
     }
 }
 
