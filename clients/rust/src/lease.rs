@@ -112,6 +112,12 @@ impl Lease {
         self.state.loss.get().is_none() && Instant::now() < self.state.deadline()
     }
 
+    /// Returns the time for which the lease lasts at least, unless another process ends it with a fence record.
+    #[must_use]
+    pub fn expires_in(&self) -> Duration {
+        if self.is_held() { self.state.deadline().saturating_duration_since(Instant::now()) } else { Duration::ZERO }
+    }
+
     /// Waits until the lease is lost, and returns the reason. This method is cancel-safe.
     ///
     /// The lease counts as lost when the server rejects a renewal, or when none has succeeded for its duration.

@@ -131,7 +131,8 @@ async fn acquire(
     let options = LeaseOptions::new(&holder, duration).with_wait(Duration::from_millis(wait_ms));
     // Dropping the lease stops its renewals, and does not release it.
     let held = address.handle(client).acquire_lease(options).await?;
-    let mut value = to_json(&Lease { holder, generation: held.generation(), duration_ms, expires_in_ms: duration_ms });
+    let expires_in_ms = u64::try_from(held.expires_in().as_millis()).unwrap_or(duration_ms);
+    let mut value = to_json(&Lease { holder, generation: held.generation(), duration_ms, expires_in_ms });
     value["token"] = held.token().into();
     Ok((value, escape(held.token())))
 }
