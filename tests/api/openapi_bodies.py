@@ -280,6 +280,8 @@ def append_bodies():
         {"fencing_token": 5},
         {"latest_seq_num": 0},
         {"timeout_ms": 1},
+        *({"idempotency_key": key} for key in (None, "", "x" * 128, "x" * 129, 5)),
+        *({"epoch": epoch} for epoch in (None, 0, -1, "1", 2**53)),
         {"unknown": None},
     ):
         yield {"records": [{}], **fields}
@@ -384,6 +386,8 @@ def body_cases(account):
     yield "POST", "/admin/kafka/topics/t/partitions", list(partitions_bodies()), basin_header
     yield "POST", "/admin/kafka/groups/g/offsets", list(offsets_bodies()), basin_header
     yield "POST", lambda: fresh_stream() + "/lease", list(acquire_bodies()), basin_header
+    epochs = [{"epoch": epoch} for epoch in (None, 0, 1, "1", 2**53 - 1, 2**53)]
+    yield "POST", stream.path + "/epoch/clear", [*epochs, {"epoch": 1, "unknown": 1}, {}, [1], None], basin_header
     leased = basin.create_stream()
     token = leased.send("POST", "/lease", {"holder": "one", "duration_ms": 600_000}).json()["token"]
     yield "PUT", leased.path + "/lease", list(renew_bodies(token)), basin_header

@@ -39,8 +39,10 @@ STATUSES = {
     "consumer_group_not_found": 404,
     "consumer_not_found": 404,
     "decryption_failed": 400,
+    "epoch_mismatch": 409,
     "grant_not_found": 404,
     "hot_server": 502,
+    "idempotency_key_conflict": 422,
     "invalid": 422,
     "lease_held": 409,
     "member_not_found": 404,
@@ -453,6 +455,9 @@ TRIGGERED_SEPARATELY = {
     # Only gRPC has these two: see test_idempotent_appends.py.
     "outcome_unknown",
     "writer_conflict",
+    # See test_epochs.py and test_idempotency_keys.py.
+    "epoch_mismatch",
+    "idempotency_key_conflict",
     "authn",
     "permission_denied",
     "basin_deletion_pending",

@@ -151,6 +151,7 @@ def call_leases(account):
     stream.send("DELETE", "/lease?token=" + token)
     assert stream.send("PUT", "/lease", {"token": token}).status == 409
     assert stream.send("DELETE", "/lease?token=" + token).status == 409
+    stream.send("POST", "/epoch/clear", {"epoch": 1})
 
 
 def call_access_tokens(account):

@@ -129,6 +129,7 @@ HTTP = [
     row(f"POST {LEASE}", stream("fence"), body={"holder": "me", "duration_ms": 1000}),
     row(f"PUT {LEASE}", stream("fence"), body={"token": "t"}),
     row(f"DELETE {LEASE}?token=t", stream("fence")),
+    row("POST /v1/streams/absent/epoch/clear", stream("fence"), body={"epoch": 1}),
     row("GET /v1/consumers", Need("consume manage-consumers", BASIN)),
     row(
         "POST /v1/consumers",
@@ -199,6 +200,7 @@ GRPC = [
     row("Locate", stream("check-tail read append trim fence"), body=ABSENT),
     row("CheckTail", stream("check-tail"), body=ABSENT),
     row("Append", stream("append"), body=INPUT),
+    row("AppendOnce", stream("append"), body={**INPUT, "idempotency_key": "k"}),
     # A session checks each batch only once its stream has been found.
     row("AppendMany", stream("append"), body={"entries": [{"append": {"basin": BASIN, **INPUT}}]}),
     row("AppendSession", stream("append", "present"), body={**INPUT, "stream": "present"}),
@@ -207,6 +209,7 @@ GRPC = [
     row("AcquireLease", stream("fence"), body={**ABSENT, "holder": "me", "duration_ms": 1000}),
     row("RenewLease", stream("fence"), body={**ABSENT, "token": "t"}),
     row("ReleaseLease", stream("fence"), body={**ABSENT, "token": "t"}),
+    row("ClearEpoch", stream("fence"), body={**ABSENT, "epoch": 1}),
     row("GetLease", stream("check-tail fence"), body=ABSENT),
 ]
 

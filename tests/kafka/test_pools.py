@@ -207,6 +207,22 @@ class BasinConsumers(Stored):
         return f"/consumers/{name}" if is_taken(response) else None
 
 
+class IdempotencyKeys(Scenario):
+    arguments, is_stored = ("--idempotency-bytes-max", "64KiB"), True
+
+    def take(self, client):
+        stream = client.http.stream(f"{client.prefix}s")
+        response = stream.append("x", idempotency_key=client.new_name())
+        if response.status == 404:
+            assert stream.send("PUT", "", {}).status == 201
+            return self.take(client)
+        return is_taken(response)
+
+    def free(self, clients, handles):
+        self.root.server.arguments += ["--idempotency-window", "1s"]
+        self.root.server.restart()
+
+
 class KafkaState(Scenario):
     arguments = ("--kafka-state-bytes-max", "1MiB")
 
@@ -278,8 +294,9 @@ SCENARIOS = {
     "Consumer groups and their offsets": Offsets,
     "Memory for the members of consumer groups": GroupMembers,
     "Transactional IDs": TransactionalIds,
+    "Idempotency keys": IdempotencyKeys,
 }
-SLOW = {Tokens, NetworkPolicies, RateLimits}
+SLOW = {Tokens, NetworkPolicies, RateLimits, IdempotencyKeys}
 # More than any of these pools holds.
 UNITS_MAX = 20_000
 

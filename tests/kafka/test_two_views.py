@@ -62,6 +62,18 @@ def test_a_producer_gets_a_final_error_while_the_partition_has_a_lease(node):
     assert [each.value() for each in node.consume(topic)] == [b"before", b"after"]
 
 
+@pytest.mark.ci
+def test_a_producer_gets_a_final_error_while_the_partition_has_an_epoch(node):
+    topic = node.create_topic()
+    stream = node.stream(topic)
+    assert stream.append("before", epoch=5).status == 200
+    refused = node.connect_to_leader(topic).produce(topic, record_batch([b"refused"]))
+    assert refused.error_code == POLICY_VIOLATION and "has the epoch 5" in refused.error_message
+    assert stream.send("POST", "/epoch/clear", {"epoch": 5}).status == 204
+    produce(node, topic, [b"after"])
+    assert [each.value() for each in node.consume(topic)] == [b"before", b"after"]
+
+
 @pytest.fixture(scope="module")
 def mixed(node):
     """A stream of 6,010 records: two large compressed batches around S2 records and tiny batches."""
