@@ -81,6 +81,9 @@ pub struct SimArgs {
     /// Add idempotent writers that retry their appends. With one node, this runs the cluster scenario on that node
     #[arg(long, conflicts_with_all = ["classes", "lasting", "stalled_group", "races", "restore", "list"])]
     pub writers: bool,
+    /// Add clients with idempotency keys and epochs. With one node, this runs the cluster scenario on that node
+    #[arg(long, conflicts_with_all = ["lasting", "stalled_group", "races", "damage", "slow_nodes", "list"])]
+    pub keys: bool,
     /// Add named consumers and unnamed subscriptions. With one node, this runs the cluster scenario on that node
     #[arg(long, conflicts_with_all = ["classes", "lasting", "stalled_group", "races", "list"])]
     pub consumers: bool,
@@ -144,7 +147,8 @@ fn run_all(args: &SimArgs) -> anyhow::Result<ExitCode> {
     catch_panics();
     let is_scripted = args.lasting || args.stalled_group || args.slow_nodes || args.races || args.damage;
     let is_cluster = args.nodes > 1 || args.multi_shard || is_scripted || args.swarm || args.operator.is_some();
-    if is_cluster || args.classes || args.restore || args.kafka || args.writers || args.consumers || args.upgrade {
+    let has_more_clients = args.kafka || args.writers || args.keys || args.consumers;
+    if is_cluster || args.classes || args.restore || has_more_clients || args.upgrade {
         return run_scenario(args);
     }
     let started = Instant::now();
@@ -216,6 +220,7 @@ fn run_scenario(args: &SimArgs) -> anyhow::Result<ExitCode> {
             has_tier,
             has_kafka,
             has_writers,
+            has_keys: args.keys,
             has_consumers,
             is_multi_shard,
             has_upgrade: args.upgrade,

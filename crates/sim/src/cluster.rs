@@ -7,6 +7,7 @@
 //! - non-overlapping appends keep their real-time order, and a rejected append is never stored;
 //! - deleted streams and basins leave nothing behind;
 //! - sessions, writers, leases, access tokens and readers keep their guarantees across leader changes and moves;
+//! - so do idempotency keys and epochs (see [`crate::keyed`]);
 //! - [`consumers`] and subscriptions receive each stream in order, and miss nothing;
 //! - no Standard stream is hidden or loses a record, even through a recovery (see [`classes`]);
 //! - no new format appears before an [`upgrade`] is finalized;
@@ -31,6 +32,7 @@ use self::connections::{Connection, ConnectionEvent};
 use self::consumers::{ConsumerCall, ConsumerWorkload, FollowedStream};
 use self::copies::CopyStep;
 use self::disk_full::LogFiller;
+use self::keyed::{KeyedClients, KeyedRequest};
 use self::leases::{FenceContext, LeaseClient, PendingLeaseOp};
 use self::lifecycle::StreamChurner;
 use self::lost_quorum::LossStep;
@@ -78,6 +80,7 @@ mod faults;
 mod finish;
 mod formats;
 mod kafka;
+mod keyed;
 mod lasting;
 mod layout;
 mod leases;
@@ -171,6 +174,8 @@ enum Actor {
     Client(usize),
     Session(usize),
     Writer(usize),
+    /// All clients that use idempotency keys and epochs.
+    Keyed,
     LeaseClient(usize),
     Reader(usize),
     /// Corrupts old records.
@@ -204,6 +209,8 @@ enum PendingClusterRequest {
     Idempotent(WriterRequest),
     /// An append with the fencing token of a lease.
     Fenced(RequestContext, FenceContext),
+    /// A request of the workload of keys and epochs.
+    Keyed(KeyedRequest),
     /// A lease request.
     Lease(PendingLeaseOp),
     /// A read or follow request.
@@ -274,6 +281,7 @@ struct Cluster {
     clients: Vec<usize>,
     sessions: Vec<ClusterSession>,
     writers: Vec<ClusterWriter>,
+    keyed: Option<Box<KeyedClients>>,
     lease_clients: Vec<LeaseClient>,
     readers: Vec<TailingReader>,
     tokens: TokenHistory,
@@ -340,6 +348,7 @@ impl Cluster {
             clients: vec![0; clients::CLIENTS],
             sessions: Vec::new(),
             writers: Vec::new(),
+            keyed: None,
             lease_clients: Vec::new(),
             readers: Vec::new(),
             tokens: TokenHistory::default(),
@@ -368,6 +377,9 @@ impl Cluster {
     /// Runs all clients under random faults.
     fn run(&mut self, seed: u64) -> Result<(), ScenarioViolation> {
         self.start_bit_rot(seed);
+        if self.scenario.has_keys {
+            self.limit_keys(seed);
+        }
         self.start_initial_members()?;
         self.start_kafka()?;
         if self.scenario.has_consumers {
@@ -377,6 +389,9 @@ impl Cluster {
         self.start_clients();
         if self.scenario.has_writers {
             self.start_writers();
+        }
+        if self.scenario.has_keys {
+            self.start_keyed_clients(seed);
         }
         self.start_operator();
         self.start_upgrade();
@@ -441,6 +456,7 @@ impl Cluster {
             Actor::Client(at) => self.drive_client(at),
             Actor::Session(at) => self.drive_session(at),
             Actor::Writer(at) => self.drive_writer(at),
+            Actor::Keyed => self.drive_keyed_clients(),
             Actor::LeaseClient(at) => self.drive_lease_client(at),
             Actor::Reader(at) => self.drive_reader(at),
             Actor::BitRot => self.drive_bit_rot(),

@@ -14,6 +14,7 @@ mod faulty_put;
 #[cfg(test)]
 mod full_log;
 mod kafka;
+mod keyed;
 #[cfg(feature = "mutations")]
 mod mutants;
 mod node;

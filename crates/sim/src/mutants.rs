@@ -18,6 +18,7 @@ use crate::cluster::classes;
 use crate::cluster::scenario::{Procedure, Scenario, ScenarioKind};
 use crate::coverage::Fault;
 use crate::plan::Plan;
+use crate::restore::RestoreClients;
 use crate::run::{catch, catch_panics, run};
 use crate::violation::{Rule, Violation};
 use crate::{erasure, overload, restore};
@@ -127,6 +128,7 @@ impl MutantScenario {
             has_tier,
             has_kafka,
             has_writers,
+            has_keys: KEY_BUGS.contains(&mutation),
             has_consumers,
             is_multi_shard: false,
             has_upgrade: false,
@@ -185,7 +187,7 @@ impl MutantScenario {
             Self::Restore { has_kafka, has_consumers }
         } else if mutation == Mutation::MarkerYieldsNoCursor {
             Self::Cluster(Scenario { nodes_count: 1, has_kafka: true, ..cluster })
-        } else if mutation.needs_cluster() || has_writers || has_consumers {
+        } else if mutation.needs_cluster() || has_writers || has_consumers || cluster.has_keys {
             Self::Cluster(cluster)
         } else if has_kafka {
             Self::Cluster(Scenario { nodes_count: 1, ..cluster })
@@ -221,10 +223,11 @@ impl MutantRunner {
                 let rule = if scenario.has_kafka { Rule::Kafka } else { Rule::Replicated };
                 let rule = if scenario.has_consumers { Rule::Subscriptions } else { rule };
                 let rule = if scenario.has_upgrade { Rule::FeatureLevels } else { rule };
+                let rule = if scenario.has_keys { Rule::Keys } else { rule };
                 result.violation.map(|violation| violation.with_rule(rule))
             }
             MutantScenario::Restore { has_kafka, has_consumers } => {
-                let outcome = restore::run(seed, 1, has_kafka, has_consumers);
+                let outcome = restore::run(seed, 1, RestoreClients { has_kafka, has_consumers, has_keys: false });
                 outcome.violation.map(|violation| violation.with_rule(Rule::Restore))
             }
             MutantScenario::Erasure => {
@@ -234,7 +237,7 @@ impl MutantRunner {
                 catch(|| overload::run(seed, 8)).err().map(|violation| violation.with_rule(Rule::Overload))
             }
             MutantScenario::Classes => {
-                classes::run(seed, 1, None).violation.map(|violation| violation.with_rule(Rule::Classes))
+                classes::run(seed, 1, false, None).violation.map(|violation| violation.with_rule(Rule::Classes))
             }
         };
         choose(None);
@@ -330,6 +333,9 @@ const RECOVERY_BUGS: [Mutation; 5] = [
     Mutation::RecoveryReusesSeqNums,
     Mutation::RecoveryKeepsLeaseToken,
 ];
+/// The bugs that need clients with idempotency keys and epochs.
+const KEY_BUGS: [Mutation; 3] =
+    [Mutation::KeyExpiresEarly, Mutation::EpochNotInCheckpoint, Mutation::PendingEpochIgnored];
 /// The bugs that need old copies of all directories.
 const COPY_BUGS: [Mutation; 2] = [Mutation::ForeignHistoryIgnored, Mutation::ForeignChunkIgnored];
 /// The bugs that need replicas to move, or nodes to be down for long.

@@ -373,7 +373,8 @@ impl SimNode {
 pub(crate) fn new_ledger(shards: &[(&ShardConfig, &Disk)]) -> Option<Ledger> {
     let [(first, _), _, ..] = shards else { return None };
     let segments = shards.iter().map(|(config, _)| config.segments_max).sum();
-    let limits = Resources { segments, streams: u64::MAX, keyed_rows_bytes: u64::MAX };
+    let limits =
+        Resources { segments, streams: u64::MAX, keyed_rows_bytes: u64::MAX, idempotency_keys_bytes: u64::MAX };
     let files_counts: Vec<_> = shards.iter().map(|(_, disk)| disk.segments_count()).collect();
     Some(Ledger::new(limits, segments_min(first.segment_bytes), &files_counts))
 }

@@ -16,6 +16,7 @@ mod catalogs;
 mod compaction;
 mod consumer;
 mod kafka;
+mod keyed;
 pub(crate) mod node;
 mod recovery_point;
 mod transactions;
@@ -42,13 +43,23 @@ use self::recovery_point::Promise;
 use self::transactions::RestoreTransactions;
 use crate::bucket::{Bucket, RestoreView};
 use crate::cluster::classes::SequentialStandardStreams;
+use crate::cluster::scenario::Scenario;
 use crate::cluster::{SEGMENT_BYTES, SeedOutcome, SeedRange, small_shard};
 use crate::disk::Disk;
 use crate::kafka::transactions::TransactionCounts;
+use crate::keyed::{KeyLimits, KeyedCounts, KeyedWorkload};
 use crate::payload::{self, Attempt, RecordSpec};
 use crate::rng::Rng;
 use crate::run::catch;
 use crate::violation::{ScenarioViolation, violation};
+
+/// The clients that run beside the plain appends.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct RestoreClients {
+    pub(crate) has_kafka: bool,
+    pub(crate) has_consumers: bool,
+    pub(crate) has_keys: bool,
+}
 
 /// The result of one seed.
 #[derive(Debug, PartialEq, Eq)]
@@ -77,6 +88,7 @@ struct RestoreCounts {
     /// Acknowledged appends to Standard streams.
     standard_acks: u64,
     transactions: TransactionCounts,
+    keyed: KeyedCounts,
 }
 
 /// The acknowledged contents of a stream.
@@ -97,6 +109,9 @@ struct RestoreScenario {
     transactions: Option<RestoreTransactions>,
     consumer: Option<RestoreConsumer>,
     standard: Option<SequentialStandardStreams>,
+    keyed: Option<KeyedWorkload>,
+    /// The configuration of the first node, and of each restored one.
+    node_config: ShardConfig,
     /// The last recovery point. Like the bucket, it survives restores.
     promise: Option<Promise>,
     last_attempt: Attempt,
@@ -104,20 +119,22 @@ struct RestoreScenario {
 }
 
 /// Runs one seed. Call [`crate::run::catch_panics`] first.
-pub(crate) fn run(seed: u64, minutes: u64, has_kafka: bool, has_consumers: bool) -> RestoreRunResult {
+pub(crate) fn run(seed: u64, minutes: u64, clients: RestoreClients) -> RestoreRunResult {
     let mut simulated_us = 0;
     let mut counts = RestoreCounts::default();
     let violation = catch(|| {
-        let mut scenario = RestoreScenario::new(seed, has_kafka, has_consumers)?;
+        let mut scenario = RestoreScenario::new(seed, clients)?;
         while simulated_us < minutes * 60_000_000 {
             let result = scenario.run_round();
             simulated_us = scenario.node.now_us;
             counts = scenario.counts;
             result?;
         }
+        scenario.finish_keyed()?;
+        counts.keyed = scenario.counts.keyed;
         counts.deltas = scenario.node.bucket.counts.deltas;
         counts.transactions = scenario.finish_transactions()?;
-        if has_kafka { Ok(()) } else { scenario.check_erasure() }
+        if clients.has_kafka { Ok(()) } else { scenario.check_erasure() }
     });
     RestoreRunResult { simulated_us, violation: violation.err(), counts }
 }
@@ -125,9 +142,9 @@ pub(crate) fn run(seed: u64, minutes: u64, has_kafka: bool, has_consumers: bool)
 /// Runs many seeds and prints a summary. Each thread calls `init_thread` first. The scenario writes no trace.
 pub(crate) fn run_seeds(all: &SeedRange, trace: Option<File>, init_thread: impl Fn() + Sync) -> ExitCode {
     let outcomes = Mutex::new(Vec::new());
-    let minutes = all.scenario.minutes;
+    let Scenario { minutes, has_kafka, has_consumers, has_keys, .. } = all.scenario;
     let code = all.for_each(trace, init_thread, |seed, _| {
-        let run_seed = || run(seed, minutes, all.scenario.has_kafka, all.scenario.has_consumers);
+        let run_seed = || run(seed, minutes, RestoreClients { has_kafka, has_consumers, has_keys });
         let outcome = run_seed();
         let differs = || (all.twice && run_seed() != outcome).then(|| violation!("two runs differ"));
         let violation = outcome.violation.clone().or_else(differs);
@@ -136,9 +153,9 @@ pub(crate) fn run_seeds(all: &SeedRange, trace: Option<File>, init_thread: impl 
                 "seed {seed} of restore, after {} ms: INVARIANT VIOLATED\n  {message}",
                 outcome.simulated_us / 1000
             );
-            let kafka = if all.scenario.has_kafka { " --kafka" } else { "" };
-            let consumers = if all.scenario.has_consumers { " --consumers" } else { "" };
-            println!("\nto reproduce:\n  millrace-sim --restore --seed {seed} --minutes {minutes}{kafka}{consumers}\n");
+            let flags = [(has_kafka, " --kafka"), (has_consumers, " --consumers"), (has_keys, " --keys")];
+            let flags: String = flags.into_iter().filter_map(|(is_set, flag)| is_set.then_some(flag)).collect();
+            println!("\nto reproduce:\n  millrace-sim --restore --seed {seed} --minutes {minutes}{flags}\n");
         }
         outcomes.lock().expect("the lock is not poisoned").push(outcome.counts);
         SeedOutcome { simulated_us: outcome.simulated_us, has_violation: violation.is_some() }
@@ -159,7 +176,10 @@ pub(crate) fn run_seeds(all: &SeedRange, trace: Option<File>, init_thread: impl 
         sum(|counts| counts.repairs)
     );
     println!("{} appends to Standard streams acknowledged", sum(|counts| counts.standard_acks));
-    if all.scenario.has_kafka {
+    if has_keys {
+        println!("{}", counts.iter().map(|counts| counts.keyed).sum::<KeyedCounts>());
+    }
+    if has_kafka {
         let mut transactions = TransactionCounts::default();
         counts.iter().for_each(|counts| transactions.add(counts.transactions));
         println!("{transactions}");
@@ -168,8 +188,14 @@ pub(crate) fn run_seeds(all: &SeedRange, trace: Option<File>, init_thread: impl 
 }
 
 impl RestoreScenario {
-    fn new(seed: u64, has_kafka: bool, has_consumers: bool) -> Result<Self, ScenarioViolation> {
-        let mut node = RestoreNode::start(config(), Disk::new(SEGMENT_BYTES), Bucket::default(), 0, seed)?;
+    fn new(seed: u64, clients: RestoreClients) -> Result<Self, ScenarioViolation> {
+        let RestoreClients { has_kafka, has_consumers, has_keys } = clients;
+        let mut node_config = config();
+        if has_keys {
+            KeyLimits::of_seed(seed).apply(&mut node_config);
+        }
+        let spec = StreamSpec { config: std::sync::Arc::default(), cipher: None };
+        let mut node = RestoreNode::start(node_config.clone(), Disk::new(SEGMENT_BYTES), Bucket::default(), 0, seed)?;
         let reply = node.request(Op::CreateBasin {
             basin: basin(),
             config: BasinConfig::default(),
@@ -201,6 +227,8 @@ impl RestoreScenario {
             transactions,
             consumer,
             standard,
+            keyed: has_keys.then(|| KeyedWorkload::new(seed, vec![spec], named_target)),
+            node_config,
             promise: None,
             last_attempt: 0,
             counts: RestoreCounts::default(),
@@ -213,6 +241,7 @@ impl RestoreScenario {
         let end_us = self.node.now_us + duration_us;
         while self.node.now_us < end_us {
             self.append()?;
+            self.act_keyed()?;
             self.create_or_delete_stream()?;
             self.producer.iter_mut().try_for_each(|producer| producer.produce(&mut self.node))?;
             self.compaction.iter_mut().try_for_each(|compaction| compaction.step(&mut self.node))?;
@@ -310,7 +339,7 @@ impl RestoreScenario {
         self.transactions.iter_mut().try_for_each(|transactions| transactions.reload(&mut node))?;
         self.standard.iter_mut().try_for_each(|standard| standard.verify(&mut |op| node.request(op)))?;
         self.node = node;
-        Ok(())
+        self.rewind_keyed()
     }
 
     /// Restores from a copy of the bucket that has lost a listed chunk or the catalogs of a group.
@@ -352,13 +381,15 @@ impl RestoreScenario {
         self.counts.restores += 1;
         self.counts.unfinished += streams.iter().filter(|stream| stream.abandoned_end.is_some()).count() as u64;
         let disk = Disk::restored(SEGMENT_BYTES, Bucket::default(), log);
-        let mut node = RestoreNode::start(config(), disk, bucket, self.node.now_us, self.rng.below(u64::MAX))?;
+        let mut node =
+            RestoreNode::start(self.node_config.clone(), disk, bucket, self.node.now_us, self.rng.below(u64::MAX))?;
         // Skipped sequence numbers look like a loss to a second restore unless it finds the upload of the skip. With
         // incomplete listings, that is certain only once a catalog lists the upload.
         for stream in streams.iter().filter(|stream| stream.abandoned_end.is_some()) {
             let partitions = self.producer.iter().map(RestoreProducer::target);
             let partitions = partitions.chain(self.compaction.iter().map(RestoreCompaction::target));
             let partitions = partitions.chain(self.transactions.iter().flat_map(RestoreTransactions::targets));
+            let partitions = partitions.chain(self.keyed.iter().flat_map(KeyedWorkload::targets));
             let target =
                 (0..STREAMS).map(target).chain(partitions).find(|target| target.stream.as_str() == stream.name);
             // The report on a base has another name, and a base skips no sequence numbers.

@@ -131,6 +131,7 @@ rules! {
     Subscriptions, "subscribers receive every record in order, and replicas agree on their positions";
     Erasure, "deleted bytes are gone at the erasure deadline";
     Overload, "an overloaded shard keeps the order of appends, starves nothing and wastes no work";
+    Keys, "a key is stored once within its window, and no lower epoch follows a stored one";
     FeatureLevels, "no new format appears before every member requires its level";
     LogOwnership, "a log is opened only by the shards that wrote it";
 }

@@ -20,6 +20,7 @@
 mod clients;
 mod finish;
 mod in_cluster;
+mod keyed;
 mod names;
 mod owners;
 mod records;
@@ -41,14 +42,17 @@ use model::{BasinId, FeatureLevel, GroupId, Routes};
 use self::clients::{ClassClient, OutgoingRequest, Requester};
 use self::in_cluster::ClusterLink;
 pub(super) use self::in_cluster::StandardStreams;
+use self::keyed::KeyedClients;
 use self::names::NameHistories;
 use self::owners::{OwnerEvent, SimJournal, SimOwner, SimOwnerId};
 use self::records::RecordPositions;
 use self::restorable::RestoreChecks;
 pub(crate) use self::sequential::SequentialStandardStreams;
 use crate::bucket::Bucket;
+use crate::cluster::scenario::Scenario;
 use crate::cluster::trace::{TraceFile, write_line};
 use crate::cluster::{SeedOutcome, SeedRange};
+use crate::keyed::{ACT_US, KeyLimits, KeyedCounts};
 use crate::rng::Rng;
 use crate::run::catch;
 use crate::violation::{ScenarioViolation, violation};
@@ -77,6 +81,9 @@ struct ClassSim {
     clients: Vec<ClassClient>,
     /// Outstanding requests, by reply token.
     pending: BTreeMap<u64, (SimOwnerId, Requester)>,
+    /// Present in a run with idempotency keys and epochs.
+    key_limits: Option<KeyLimits>,
+    keyed: Option<KeyedClients>,
     names: NameHistories,
     records: RecordPositions,
     counts: ClassCounts,
@@ -86,6 +93,8 @@ struct ClassSim {
 enum ClassEvent {
     /// A client starts an operation.
     Act(usize),
+    /// A client with idempotency keys and epochs acts.
+    Keyed,
     /// A worker sends the next request of an operation.
     Send(Box<OutgoingRequest>),
     Reply(u64, Box<Reply>),
@@ -105,6 +114,7 @@ struct ClassCounts {
     fenced_requests: u64,
     chunks: u64,
     tier_reads: u64,
+    keyed: KeyedCounts,
 }
 
 /// The result of one seed.
@@ -116,9 +126,10 @@ pub(crate) struct ClassRunResult {
 }
 
 /// Runs one seed. Call [`crate::run::catch_panics`] first.
-pub(crate) fn run(seed: u64, minutes: u64, trace: Option<File>) -> ClassRunResult {
+pub(crate) fn run(seed: u64, minutes: u64, has_keys: bool, trace: Option<File>) -> ClassRunResult {
     let mut sim = ClassSim::new(seed, trace.map(BufWriter::new));
-    let violation = catch(|| sim.run(minutes)).err();
+    sim.key_limits = has_keys.then(|| KeyLimits::of_seed(seed));
+    let violation = catch(|| sim.run(seed, minutes)).err();
     let ClassSim { now_us, counts, tier, .. } = sim;
     let counts = ClassCounts { chunks: tier.counts.chunks, tier_reads: tier.counts.reads, ..counts };
     ClassRunResult { simulated_us: now_us, violation, counts }
@@ -127,17 +138,19 @@ pub(crate) fn run(seed: u64, minutes: u64, trace: Option<File>) -> ClassRunResul
 /// Runs many seeds. `init_thread` is called on each thread first. The first seed is traced if `trace` is set.
 pub(crate) fn run_seeds(all: &SeedRange, trace: Option<File>, init_thread: impl Fn() + Sync) -> ExitCode {
     let results = Mutex::new(Vec::new());
-    let minutes = all.scenario.minutes;
+    let Scenario { minutes, has_keys, .. } = all.scenario;
     let code = all.for_each(trace, init_thread, |seed, trace| {
-        let result = run(seed, minutes, trace);
-        let differs = || (all.twice && run(seed, minutes, None) != result).then(|| violation!("two runs differ"));
+        let result = run(seed, minutes, has_keys, trace);
+        let differs =
+            || (all.twice && run(seed, minutes, has_keys, None) != result).then(|| violation!("two runs differ"));
         let violation = result.violation.clone().or_else(differs);
         if let Some(message) = &violation {
             println!(
                 "seed {seed} of classes, after {} ms: INVARIANT VIOLATED\n  {message}",
                 result.simulated_us / 1000
             );
-            println!("\nto reproduce:\n  millrace-sim --classes --seed {seed} --minutes {minutes}\n");
+            let keys = if has_keys { " --keys" } else { "" };
+            println!("\nto reproduce:\n  millrace-sim --classes --seed {seed} --minutes {minutes}{keys}\n");
         }
         let outcome = SeedOutcome { simulated_us: result.simulated_us, has_violation: violation.is_some() };
         results.lock().expect("lock is not poisoned").push(result);
@@ -157,6 +170,9 @@ pub(crate) fn run_seeds(all: &SeedRange, trace: Option<File>, init_thread: impl 
         sum(|it| it.counts.fenced_requests),
         sum(|it| it.counts.abandoned)
     );
+    if has_keys {
+        println!("{}", results.iter().map(|it| it.counts.keyed).sum::<KeyedCounts>());
+    }
     code
 }
 
@@ -182,6 +198,8 @@ impl ClassSim {
             basin: BasinId(0),
             clients: (0..=CLIENTS).map(|_| ClassClient::default()).collect(),
             pending: BTreeMap::new(),
+            key_limits: None,
+            keyed: None,
             names: NameHistories::default(),
             records: RecordPositions::default(),
             counts: ClassCounts::default(),
@@ -189,9 +207,12 @@ impl ClassSim {
         }
     }
 
-    fn run(&mut self, minutes: u64) -> Result<(), ScenarioViolation> {
+    fn run(&mut self, seed: u64, minutes: u64) -> Result<(), ScenarioViolation> {
         self.open_all()?;
         self.create_basin()?;
+        if self.key_limits.is_some() {
+            return self.run_keyed(seed, minutes * 60_000_000);
+        }
         self.run_with_faults(minutes * 60_000_000)?;
         self.verify_names()?;
         self.verify_deletion()?;
@@ -243,6 +264,11 @@ impl ClassSim {
             self.now_us = at_us;
             match event {
                 ClassEvent::Act(client) if self.has_load => self.act(client),
+                ClassEvent::Keyed if self.has_load => {
+                    self.act_keyed();
+                    let after_us = self.rng.delay_us(ACT_US);
+                    self.schedule(after_us, ClassEvent::Keyed);
+                }
                 ClassEvent::Send(sending) => self.send(*sending),
                 ClassEvent::Reply(token, reply) => self.on_reply(token, *reply)?,
                 ClassEvent::Owner(owner, owner_event) => self.handle_owner_event(owner, owner_event)?,
@@ -254,7 +280,7 @@ impl ClassSim {
                     let after_us = self.pause_us(FAULT_US);
                     self.schedule(after_us, ClassEvent::Fault);
                 }
-                ClassEvent::Act(_) | ClassEvent::Fault => {}
+                ClassEvent::Act(_) | ClassEvent::Keyed | ClassEvent::Fault => {}
             }
         }
         self.now_us = until_us;

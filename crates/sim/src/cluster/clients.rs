@@ -191,6 +191,7 @@ impl Cluster {
                 self.on_fenced_append_reply(context, fence, &outcome)
             }
             PendingClusterRequest::Idempotent(request) => self.on_writer_reply(request, token, reply),
+            PendingClusterRequest::Keyed(request) => self.on_keyed_reply(request, reply),
             PendingClusterRequest::Lease(pending_op) => self.on_lease_reply(pending_op, reply),
             PendingClusterRequest::Read(context) => self.on_read_reply(context, reply),
             PendingClusterRequest::ReadIndex(read_token, op) => self.on_read_index(node, read_token, *op, reply),
@@ -211,6 +212,7 @@ impl Cluster {
                     self.switch_node(context.client);
                 }
                 PendingClusterRequest::Input(context) => self.on_input_lost(context.client, token),
+                PendingClusterRequest::Keyed(request) => self.on_keyed_reply_lost(request),
                 PendingClusterRequest::Lease(pending_op) => self.on_lease_reply_lost(&pending_op),
                 PendingClusterRequest::Read(context) => self.reconnect_reader(context.client),
                 PendingClusterRequest::Kafka(call, _) => self.on_kafka_reply_lost(call),

@@ -57,7 +57,8 @@ impl Cluster {
         };
         let spaces: Vec<_> = drives.all().filter(|id| !drives.absent.contains_key(id)).map(space).collect();
         let segments = spaces.iter().map(|space| space.segments_max).sum();
-        let limits = Resources { segments, streams: u64::MAX, keyed_rows_bytes: u64::MAX };
+        let limits =
+            Resources { segments, streams: u64::MAX, keyed_rows_bytes: u64::MAX, idempotency_keys_bytes: u64::MAX };
         let files_counts: Vec<_> = shards.iter().map(|files| files.disk.segments_count()).collect();
         (shards.len() > 1)
             .then(|| Ledger::for_drives(limits, segments_min(config.segment_bytes), &files_counts, spaces))

@@ -37,6 +37,7 @@ impl Cluster {
         self.finish_upgrade()?;
         // Leave time for requests that wait for the tier to get their replies.
         self.run_for(if self.scenario.has_tier { 3 * HEAL_US } else { HEAL_US })?;
+        self.finish_keyed_clients()?;
         self.verify_cluster()?;
         self.verify_repairs()?;
         self.verify_levels()?;

@@ -43,6 +43,7 @@ impl Cluster {
             self.tokens.rewind(index);
             self.upgrade.on_rewind();
         }
+        self.rewind_keyed_clients(group);
         self.rewind_consumers(group, index);
         if let Some(workload) = &mut self.kafka {
             workload.rewind(Rewind { group, index, skips: SKIPPED_COUNT > 0 });
@@ -51,6 +52,7 @@ impl Cluster {
 
     /// Notes that the streams of a group skip sequence numbers now, at the end of the records that they keep.
     pub(super) fn expect_skips(&mut self, group: GroupId) {
+        self.rewind_keyed_clients(group);
         for stream in self.streams_of(group) {
             let history = &mut self.streams[stream];
             history.skips.expect(history.acked_end, SKIPPED_COUNT.into(), self.last_token);

@@ -19,6 +19,8 @@ pub(crate) struct Scenario {
     pub(crate) has_kafka: bool,
     /// True if idempotent writers run beside the other clients.
     pub(crate) has_writers: bool,
+    /// True if clients with idempotency keys and epochs run beside the others.
+    pub(crate) has_keys: bool,
     /// True if named consumers and unnamed subscriptions run beside the other clients.
     pub(crate) has_consumers: bool,
     /// True if the nodes have different numbers of shards, so that groups which share a log on one node are apart on
@@ -122,6 +124,7 @@ impl Scenario {
             has_writers: rng.one_in(2) || self.has_writers,
             has_consumers: (rng.one_in(2) || self.has_consumers) && !has_copies,
             is_multi_shard: rng.one_in(2) || self.is_multi_shard,
+            has_keys: self.has_keys,
             has_upgrade: self.has_upgrade,
         }
     }
@@ -229,6 +232,7 @@ impl fmt::Display for Scenario {
             (self.has_tier, "tier"),
             (self.has_kafka, "kafka"),
             (self.has_writers, "writers"),
+            (self.has_keys, "keys"),
             (self.has_consumers, "consumers"),
             (self.is_multi_shard, "multi-shard"),
             (self.has_upgrade, "upgrade"),

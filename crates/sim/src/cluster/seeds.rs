@@ -16,6 +16,7 @@ use super::scenario::{Scenario, ScenarioKind};
 use super::{CheckInterval, Cluster, damage, lasting, races, slow_nodes, stalled_group};
 use crate::bucket::TierCounts;
 use crate::kafka::{KafkaCounts, KafkaWorkload};
+use crate::keyed::KeyedCounts;
 use crate::run::{catch, print_speed};
 use crate::violation::{ScenarioViolation, violation};
 
@@ -44,6 +45,7 @@ macro_rules! counts {
             /// The same after the commit, in parts that have a new format.
             pub(super) new_skip_rows: [u64; Artifact::ALL.len()],
             kafka: KafkaCounts,
+            pub(super) keyed: KeyedCounts,
         }
 
         impl ClusterCounts {
@@ -53,6 +55,7 @@ macro_rules! counts {
                 self.old_skip_rows.iter_mut().zip(other.old_skip_rows).for_each(|(sum, count)| *sum += count);
                 self.new_skip_rows.iter_mut().zip(other.new_skip_rows).for_each(|(sum, count)| *sum += count);
                 self.kafka.add(other.kafka);
+                self.keyed.add(other.keyed);
             }
         }
     };
@@ -348,6 +351,9 @@ impl ClusterCounts {
         }
         if scenario.has_writers || is_swarm {
             println!("{} retries of idempotent writers, {} with an unknown outcome", self.retries, self.forgotten);
+        }
+        if scenario.has_keys {
+            println!("{}", self.keyed);
         }
         if scenario.has_consumers || is_swarm {
             println!("consumers and subscriptions:");

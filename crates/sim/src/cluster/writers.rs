@@ -7,7 +7,7 @@
 
 use std::collections::VecDeque;
 
-use engine::event::{Append, Op, Reply, SessionId};
+use engine::event::{Append, AppendIdentity, Op, Reply, SessionId};
 use model::writer::{AppendWriter, WriterTag};
 use model::{Failure, Outcome, Rejected};
 
@@ -144,7 +144,8 @@ impl Cluster {
             let tag =
                 WriterTag::new(*id, *first_num + unacknowledged, unacknowledged, batch.append.batch.fingerprint());
             let writer = AppendWriter { tag: tag.expect("the tag is valid"), known_tail: batch.known_tail };
-            let append = Append { session: Some(session.id), writer: Some(Box::new(writer)), ..batch.append.clone() };
+            let identity = AppendIdentity { writer: Some(writer), ..AppendIdentity::default() }.boxed();
+            let append = Append { session: Some(session.id), identity, ..batch.append.clone() };
             let request = WriterRequest { writer: at, attempt: batch.attempt };
             self.counts.retries += u64::from(batch.may_be_stored);
             self.pending.insert(token, PendingClusterRequest::Idempotent(request));

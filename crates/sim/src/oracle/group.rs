@@ -13,7 +13,9 @@ use replication::Descriptor;
 use crate::attempts::{Attempts, LeaseOperation};
 use crate::oracle::ExtentContext;
 use crate::oracle::basins::MetadataOracle;
-use crate::oracle::lease::{ObservedLeaseEvents, apply_expiry, apply_lease, check_grant, check_holder};
+use crate::oracle::lease::{
+    GrantedGenerations, ObservedLeaseEvents, apply_expiry, apply_lease, check_grant, check_holder,
+};
 use crate::oracle::stream::{LoggedBatch, StreamOracle, seconds};
 use crate::payload::Attempt;
 use crate::violation::{Rule, Violation, violated};
@@ -93,6 +95,7 @@ pub(crate) struct GroupOracle {
     pending_crc: u32,
     /// Set after the fence of a lease acquisition, which the lease record must follow directly.
     fenced: Option<(StreamId, Attempt)>,
+    generations: GrantedGenerations,
 }
 
 impl GroupOracle {
@@ -114,6 +117,7 @@ impl GroupOracle {
             pending: Vec::new(),
             pending_crc: 0,
             fenced: None,
+            generations: GrantedGenerations::default(),
         }
     }
 
@@ -336,15 +340,14 @@ impl GroupOracle {
             return violated(Rule::Leases, format!("stream `{}`: no client requested {held:?}", stream.name));
         };
         let sent = attempts.leases.get(attempt).expect("just found");
-        let before =
-            (stream.lease.current().as_ref(), stream.lease_generation.max(stream.tail.seq_num.saturating_sub(1)));
+        let before = (stream.lease.current().as_ref(), stream.lease_generation);
         let holding = apply_lease(before, held.clone(), generation, sent, context.decided, &mut observed);
         let holding = holding.map_err(|v| v.in_stream(&stream.name))?;
         stream.lease_generation = generation;
         stream.lease.push(Some(holding));
         attempts.leases.record_logged(attempt, held, generation);
         self.observed.leases = observed;
-        Ok(())
+        if fenced.is_some() { self.generations.add(generation, context.decided, context.wall_ms_max) } else { Ok(()) }
     }
 
     fn apply_control(

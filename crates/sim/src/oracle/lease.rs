@@ -74,6 +74,29 @@ impl LeaseOracle {
     }
 }
 
+/// The generations of all leases of a group, including those of deleted streams.
+#[derive(Debug, Default, Clone, Copy)]
+pub(super) struct GrantedGenerations {
+    highest: u64,
+    /// The latest grant, and the number of the incarnation that made it.
+    latest: u64,
+    incarnation: u32,
+}
+
+impl GrantedGenerations {
+    /// Checks that a grant exceeds all others of its process, whatever the steps of the clock were, and that only the
+    /// clock makes it jump.
+    pub(super) fn add(&mut self, generation: u64, decided: DecisionTime, wall_ms_max: u64) -> Result<(), Violation> {
+        let incarnation = decided.incarnation.number;
+        let lowest = if incarnation == self.incarnation { self.latest + 1 } else { 1 };
+        if !(lowest..=self.highest.max(wall_ms_max * 1000) + 1).contains(&generation) {
+            return violated(Rule::Leases, format!("generation {generation} follows {self:?} by {wall_ms_max} ms"));
+        }
+        *self = Self { highest: self.highest.max(generation), latest: generation, incarnation };
+        Ok(())
+    }
+}
+
 /// Lease events observed in the log, for coverage.
 #[derive(Debug, Default, Clone, Copy)]
 pub(crate) struct ObservedLeaseEvents {
@@ -151,7 +174,7 @@ pub(super) fn check_holder(
 
 /// Checks a logged lease against the acquisition or renewal that wrote it, and returns the new lease state.
 ///
-/// `before` is the previous lease, and the number that the generation of a new one must exceed by 1.
+/// `before` is the previous lease, and the stream's latest generation.
 pub(super) fn apply_lease(
     before: (Option<&LeaseOracle>, u64),
     held: LeaseGrant,
@@ -168,8 +191,8 @@ pub(super) fn apply_lease(
             if (holder, *duration) != (&held.holder, held.duration) {
                 return wrong("does not match the request");
             }
-            if generation != last + 1 {
-                return wrong("is not the next generation");
+            if generation <= last {
+                return wrong("is not a higher generation");
             }
             token
         }

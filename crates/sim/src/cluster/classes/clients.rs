@@ -16,6 +16,7 @@ use model::{
     BasinName, Failure, GroupId, Holder, Outcome, Rejected, Slot, StreamConfig, StreamId, StreamName, Unavailable,
 };
 
+use super::keyed::KeyedRequest;
 use super::names::Observation;
 use super::owners::SimOwnerId;
 use super::{CLIENTS, ClassEvent, ClassSim, NODES, SHARDS};
@@ -71,11 +72,12 @@ pub(super) enum ClientOpKind {
 pub(super) enum Requester {
     Search(ClientOp, Box<ClassRouter>),
     Input(ClientOp),
+    Keyed(KeyedRequest),
     /// The simulator's own client, for requests that do not address a stream.
     Simulator,
 }
 
-pub(super) struct OutgoingRequest(Requester, Op);
+pub(super) struct OutgoingRequest(pub(super) Requester, pub(super) Op);
 
 impl ClassSim {
     pub(super) fn act(&mut self, client: usize) {
@@ -134,8 +136,12 @@ impl ClassSim {
     }
 
     pub(super) fn target(&self, name: usize) -> Target {
+        self.named_target(&format!("s{name}"))
+    }
+
+    pub(super) fn named_target(&self, name: &str) -> Target {
         let basin = basin_name();
-        let stream = StreamName::try_from(format!("s{name}").as_str()).expect("valid");
+        let stream = StreamName::try_from(name).expect("valid");
         let group = self.routes.group(Slot::of(&basin, &stream));
         Target {
             group,
@@ -156,7 +162,7 @@ impl ClassSim {
     }
 
     /// Returns the node that a worker believes to be the owner. The belief is sometimes wrong.
-    fn presumed_owner(&mut self, group: GroupId) -> SimOwnerId {
+    pub(super) fn presumed_owner(&mut self, group: GroupId) -> SimOwnerId {
         let is_misrouted = group.is_class_group() && self.has_faults && self.rng.one_in(4);
         if is_misrouted { SimOwnerId { group, node: self.rng.below(NODES) } } else { self.owner_of(group) }
     }
@@ -166,7 +172,7 @@ impl ClassSim {
         self.send_to(owner, Some(requester), op);
     }
 
-    fn send_to(&mut self, owner: SimOwnerId, requester: Option<Requester>, op: Op) {
+    pub(super) fn send_to(&mut self, owner: SimOwnerId, requester: Option<Requester>, op: Op) {
         let token = self.next_id();
         let arrived_us = self.now(owner.node).mono_us;
         self.pending.extend(requester.map(|requester| (token, (owner, requester))));
@@ -227,6 +233,7 @@ impl ClassSim {
         match requester {
             Requester::Search(client_op, search) => self.continue_search(client_op, search, owner, result),
             Requester::Input(client_op) => self.on_input_reply(client_op, result),
+            Requester::Keyed(request) => self.on_keyed_reply(request, result),
             Requester::Simulator => {
                 self.clients[CLIENTS].result = Some(result);
                 Ok(())
@@ -377,7 +384,7 @@ fn may_have_happened(failure: &Failure) -> bool {
     matches!(failure, Failure::Unavailable(cause) if cause.outcome() == Outcome::Unknown)
 }
 
-fn spec(class: MeteredClass) -> StreamSpec {
+pub(super) fn spec(class: MeteredClass) -> StreamSpec {
     let storage_class = GroupId::for_class(class).and_then(GroupId::class_name).map(Into::into);
     let config = StreamConfig { storage_class, ..StreamConfig::default() }.resolve(&StreamConfig::default());
     StreamSpec { config: Arc::new(config), cipher: None }

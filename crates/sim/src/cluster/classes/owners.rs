@@ -278,13 +278,15 @@ impl ClassSim {
 
     pub(super) fn shard_config(&self, id: SimOwnerId) -> ShardConfig {
         let routes = if id == NAME_SHARD { self.routes.clone() } else { Routes::for_class(id.group) };
-        ShardConfig {
+        let mut config = ShardConfig {
             directory_id: id.group.0.into(),
             in_flight_max: 8,
             feature_level: self.feature_level,
             checkpoint_log_bytes: SEGMENT_BYTES,
             ..small_shard(routes, true)
-        }
+        };
+        self.key_limits.iter().for_each(|limits| limits.apply(&mut config));
+        config
     }
 
     fn open(&mut self, id: SimOwnerId, effects: &mut Effects) -> Result<(), ScenarioViolation> {
