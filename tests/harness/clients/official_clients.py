@@ -17,7 +17,7 @@ from harness.servers.millrace_process import ROOT, wait_until
 # No other toolchain is downloaded, and a dependency that is not pinned is an error.
 GO_ENVIRONMENT = {"GOTOOLCHAIN": "local", "GOCACHE": str(ROOT / "target/go-build"), "GOFLAGS": "-mod=readonly"}
 LANGUAGES = os.environ.get("CLIENT_LANGUAGES", "rust,go,python,typescript").split(",")
-# Only these clients route to leaders and hold leases. See "Differences" in docs/contributors/client-rules.md.
+# Only these clients route to leaders. See "Differences" in docs/contributors/client-rules.md.
 GRPC_LANGUAGES = [language for language in LANGUAGES if language in ("rust", "go")]
 HTTP_LANGUAGES = [language for language in LANGUAGES if language not in GRPC_LANGUAGES]
 PYTHON_SCENARIO = [sys.executable, ROOT / "clients/python/examples/scenario.py"]
