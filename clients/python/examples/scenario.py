@@ -21,12 +21,13 @@ import millrace
 
 COMMAND = re.compile(r"(fail|retry|panic|crash|sleep|gate):(\d+)(?::(\d+))?")
 """A record that controls the handler. docs/contributors/client-rules.md lists them."""
+MODES = ["produce", "abandon", "append", "calls", "read", "subscribe", "run", "manage", "lease"]
 CALL_ID = contextvars.ContextVar("CALL_ID", default="")
 
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("mode", choices=["produce", "abandon", "append", "calls", "read", "subscribe", "run", "manage"])
+    parser.add_argument("mode", choices=MODES)
     for name in ("endpoints", "basin", "stream", "consumer", "token", "ca", "key", "name"):
         parser.add_argument(f"--{name}")
     parser.add_argument("--token-file", type=pathlib.Path)
@@ -108,7 +109,7 @@ class Calls:
         self._client = client
         self._basin = basin
         self._kept_handle = functools.cache(basin.stream)
-        self._tasks: dict[str, asyncio.Task[int]] = {}
+        self._tasks: dict[str, asyncio.Task[list[object]]] = {}
         self._retries: dict[str, Callable[[], Any] | None] = {}
 
     async def run(self) -> None:
@@ -130,33 +131,47 @@ class Calls:
         self._tasks[name] = asyncio.create_task(call)
         self._tasks[name].add_done_callback(functools.partial(self._print_result, name))
 
-    def _print_result(self, name: str, task: asyncio.Task[int]) -> None:
+    def _print_result(self, name: str, task: asyncio.Task[list[object]]) -> None:
         try:
-            emit("ack", name, task.result())
+            emit("ack", name, *task.result())
         except asyncio.CancelledError:
             emit("cancelled", name)
         except millrace.Error as error:
             self._retries[name] = error.retry if isinstance(error, millrace.OutcomeUnknown) else None
-            emit("failed", name, error.outcome, error.code)
+            emit("failed", name, *describe_failure(error))
 
-    async def _append(self, stream: str, body: str, *words: str) -> int:
+    async def _append(self, stream: str, body: str, *words: str) -> list[object]:
         options = dict(word.split("=", 1) for word in words)
         get_handle = self._basin.stream if "handle" in options else self._kept_handle
         if "basin" in options:
             get_handle = self._client.basin(options["basin"]).stream
         handle = get_handle(stream, encryption_key=options.get("key"))
-        return (await handle.append(body, match_seq_num=int(options["match"]) if "match" in options else None)).start
+        ack = await handle.append(
+            body,
+            match_seq_num=int(options["match"]) if "match" in options else None,
+            epoch=int(options.get("epoch", 0)),
+            idempotency_key=options.get("once"),
+        )
+        return describe_ack(ack)
 
-    async def _produce(self, stream: str, bodies: str) -> int:
-        async with self._basin.stream(stream).producer() as producer:
+    async def _produce(self, stream: str, bodies: str, option: str = "epoch=0") -> list[object]:
+        async with self._basin.stream(stream).producer(epoch=int(option.removeprefix("epoch="))) as producer:
             tickets = [producer.send_nowait(body) for body in bodies.split(",")]
-        return await tickets[-1]
+        return [await tickets[-1]]
 
-    async def _retry(self, name: str) -> int:
+    async def _retry(self, name: str) -> list[object]:
         if not (retry := self._retries.get(name)):
             raise millrace.Error("no_retry", "the error offers no retry")
-        ack: millrace.Ack = await retry()
-        return ack.end - 1
+        return describe_ack(await retry())
+
+
+def describe_ack(ack: millrace.Ack) -> list[object]:
+    return [ack.end - 1, "repeat"] if ack.is_repeat else [ack.end - 1]
+
+
+def describe_failure(error: millrace.Error) -> list[object]:
+    print(error, file=sys.stderr)
+    return [error.outcome, error.code] if error.epoch is None else [error.outcome, error.code, error.epoch]
 
 
 EVERY_SETTING = millrace.StreamConfig(
@@ -180,15 +195,28 @@ EVERY_SETTING = millrace.StreamConfig(
 
 async def manage(client: millrace.Client, basin: millrace.Basin) -> None:
     """Runs one command for each line. docs/contributors/client-rules.md lists the commands."""
+    leases: list[millrace.Lease] = []
     async for line in input_lines():
         try:
-            emit("ok", *await run_command(client, basin, line.split(" ")))
+            emit("ok", *await run_command(client, basin, leases, line.split(" ")))
         except millrace.Error as error:
+            print(error, file=sys.stderr)
             emit("failed", error.outcome, error.code)
 
 
-async def run_command(client: millrace.Client, basin: millrace.Basin, words: list[str]) -> list[object]:
+async def run_command(
+    client: millrace.Client, basin: millrace.Basin, leases: list[millrace.Lease], words: list[str]
+) -> list[object]:
     match words:
+        case ["acquire", name, holder, duration_ms, wait_ms]:
+            leases.append(await basin.stream(name).acquire_lease(holder, int(duration_ms) / 1000, int(wait_ms) / 1000))
+            return [leases[-1].generation, leases[-1].token]
+        case ["release"]:
+            await leases[-1].release()
+        case ["await-loss"]:
+            await leases[-1].lost()
+        case ["clear-epoch", name, epoch]:
+            await basin.stream(name).clear_epoch(int(epoch))
         case ["basins", prefix]:
             return [each.name async for each in client.basins(prefix)]
         case ["streams", prefix]:
@@ -254,6 +282,17 @@ async def run_command(client: millrace.Client, basin: millrace.Basin, words: lis
         case _:
             raise ValueError(f"invalid command {words}")
     return []
+
+
+async def hold_lease(stream: millrace.Stream) -> None:
+    async with await stream.acquire_lease("scenario", 3) as lease:
+
+        async def report_loss() -> None:
+            await lease.lost()
+            emit("lost")
+
+        emit("token", lease.token)
+        await until_input_ends(report_loss())
 
 
 async def read(stream: millrace.Stream) -> None:
@@ -358,6 +397,8 @@ async def main(arguments: argparse.Namespace) -> None:
             await Calls(client, basin).run()
         elif arguments.mode == "manage":
             await manage(client, basin)
+        elif arguments.mode == "lease":
+            await hold_lease(basin.stream(arguments.stream))
         elif arguments.mode == "read":
             await until_input_ends(read(basin.stream(arguments.stream, encryption_key=arguments.key)))
         elif arguments.consumer:

@@ -1,6 +1,7 @@
 // Connects the client to standard input and output, for the fault tests that all of Millrace's clients share.
 
 import { AsyncLocalStorage } from "node:async_hooks";
+import { once } from "node:events";
 import { existsSync, readFileSync } from "node:fs";
 import { createInterface } from "node:readline";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -94,6 +95,8 @@ async function append() {
   for await (const line of inputLines()) print("ack", (await stream.append(line)).start, line);
 }
 
+const describeAck = ({ end, isRepeat }) => (isRepeat ? `${end - 1} repeat` : end - 1);
+
 /** Starts a concurrent call for each command. docs/contributors/client-rules.md lists the commands. */
 async function calls() {
   const handles = new Map();
@@ -105,23 +108,27 @@ async function calls() {
         handle,
         key,
         match,
+        once: idempotencyKey,
+        epoch,
         basin: basinName = flags.basin,
       } = Object.fromEntries(words.map((word) => word.split(/=(.*)/)));
       const address = `${basinName} ${name} ${key}`;
       const stream = (!handle && handles.get(address)) || client.basin(basinName).stream(name, { encryptionKey: key });
       if (!handle) handles.set(address, stream);
       stops.set(id, new AbortController());
-      return (await stream.append(body, { matchSeqNum: match && Number(match), signal: stops.get(id).signal })).start;
+      const conditions = { matchSeqNum: match && Number(match), epoch: epoch && Number(epoch) };
+      const { signal } = stops.get(id);
+      return describeAck(await stream.append(body, { ...conditions, idempotencyKey, signal }));
     },
-    async produce(_, name, bodies) {
-      const producer = basin.stream(name).producer();
+    async produce(_, name, bodies, option = "epoch=0") {
+      const producer = basin.stream(name).producer({ epoch: Number(option.replace("epoch=", "")) });
       const tickets = await Promise.all(bodies.split(",").map((body) => producer.send(body)));
       await producer.close();
       return tickets.at(-1).seqNum();
     },
     async retry(id) {
       if (!errors.get(id)?.retry) throw new MillraceError("no_retry", "the error offers no retry");
-      return (await errors.get(id).retry()).end - 1;
+      return describeAck(await errors.get(id).retry());
     },
   };
   async function start(verb, id, ...words) {
@@ -131,8 +138,9 @@ async function calls() {
     } catch (error) {
       if (!(error instanceof MillraceError)) throw error;
       errors.set(id, error);
+      console.error(error.message);
       if (error.code === "aborted") print("cancelled", id);
-      else print("failed", id, error.outcome, error.code);
+      else print("failed", id, error.outcome, error.code, ...(error.epoch ? [error.epoch] : []));
     }
   }
   for await (const line of inputLines()) {
@@ -167,7 +175,14 @@ async function collect(items) {
 /** Runs one command for each line. docs/contributors/client-rules.md lists the commands. */
 async function manage() {
   const names = async (listing) => (await collect(listing)).map(({ name }) => name);
+  const leases = [];
   const queries = {
+    async acquire(name, holder, durationMs, waitMs) {
+      const times = { durationMs: Number(durationMs), waitMs: Number(waitMs) };
+      const lease = await basin.stream(name).acquireLease({ holder, ...times });
+      leases.push(lease);
+      return [lease.generation, lease.token];
+    },
     basins: (prefix) => names(client.basins({ prefix })),
     streams: (prefix) => names(basin.streams({ prefix })),
     consumers: (prefix) => names(basin.consumers({ prefix })),
@@ -200,6 +215,9 @@ async function manage() {
     createStreamOnAppend: true,
   };
   const changes = {
+    release: () => leases.at(-1).release(),
+    "await-loss": () => aborted(leases.at(-1).signal),
+    "clear-epoch": (name, epoch) => basin.stream(name).clearEpoch(Number(epoch)),
     revoke: (id) => client.revokeToken(id),
     "revoke-alone": (id) => client.revokeToken(id, { keepIssued: true }),
     "ensure-basin": (name, plain) => client.basin(name).ensure(plain ? {} : basinConfig),
@@ -226,9 +244,23 @@ async function manage() {
       print("ok", ...(verb in queries ? result : []));
     } catch (error) {
       if (!(error instanceof MillraceError)) throw error;
+      console.error(error.message);
       print("failed", error.outcome, error.code);
     }
   }
+  // Renewals would keep the process running.
+  if (leases.length > 0) await client.close();
+}
+
+async function aborted(signal) {
+  if (!signal.aborted) await once(signal, "abort");
+}
+
+async function lease() {
+  await using held = await basin.stream(flags.stream).acquireLease({ holder: "scenario", durationMs: 3000 });
+  print("token", held.token);
+  await Promise.race([aborted(held.signal), aborted(stopSignal())]);
+  if (held.signal.aborted) print("lost");
 }
 
 async function read() {
@@ -293,7 +325,7 @@ async function run(handler = handle) {
 
 // The process exits by itself, which shows that the client has left no timer or request behind.
 try {
-  await { produce, abandon, append, calls, read, subscribe, run, manage }[positionals[0]]();
+  await { produce, abandon, append, calls, read, subscribe, run, manage, lease }[positionals[0]]();
 } catch (error) {
   if (!(error instanceof MillraceError)) throw error;
   if (error.code !== "aborted") {

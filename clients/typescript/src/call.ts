@@ -47,6 +47,8 @@ export interface RequestPlan extends Request {
   admission?: Admission;
   /** The number of attempts that can be open at the same time. The default is 2. */
   openMax?: 1 | 2;
+  /** The time after which any attempt is overdue, even if the silence time is longer. */
+  patienceMsMax?: number;
 }
 
 export interface CallPlan<Body, Result> extends RequestPlan {
@@ -66,6 +68,7 @@ export interface Attempt {
 export class HedgedRequest<Result> {
   /** True if an attempt has ended without a response, or with an error that leaves its outcome unknown. */
   mayHaveEffect = false;
+  lastSentAt = -Infinity;
   /** A success ends this scope, and thereby every wait and attempt. */
   readonly #scope: Scope;
   readonly #requestBytes: number;
@@ -129,9 +132,11 @@ export class HedgedRequest<Result> {
       throw caught;
     });
     const observation = observeRequest(this.transport.settings, this.plan, route.endpoint);
-    const attempt = { route, scope: new Scope(), startedAt: performance.now(), observation };
+    this.lastSentAt = performance.now();
+    const attempt = { route, scope: new Scope(), startedAt: this.lastSentAt, observation };
     const ended = this.#send(attempt).catch((caught: unknown) => failure.resolve(this.#recordFailure(attempt, caught)));
     this.#open.set(attempt, ended.finally(release));
+    this.#patienceMs = Math.min(this.#patienceMs, this.plan.patienceMsMax ?? Infinity);
     return (await within(failure.promise, this.#patienceMs, signal)) ?? this.#recordSilence(route);
   }
 
@@ -143,8 +148,9 @@ export class HedgedRequest<Result> {
   }
 
   async #send(attempt: Attempt): Promise<void> {
-    const { method, path, headers, body, pace } = this.plan;
-    const response = await this.transport.send(attempt.route, { method, path, headers, body }, attempt.scope.signal);
+    const { method, root, path, headers, body, pace } = this.plan;
+    const request = { method, root, path, headers, body };
+    const response = await this.transport.send(attempt.route, request, attempt.scope.signal);
     const result = await this.receive(response, attempt);
     if (this.#success || !this.#open.has(attempt)) return;
     this.#success = { result };

@@ -11,6 +11,8 @@ export class MillraceError extends Error {
    * `aborted` and `closed`.
    */
   readonly code: string;
+  /** The stream's epoch, if the code is `epoch_mismatch`. */
+  declare epoch?: number;
 
   constructor(code: string, message: string, cause?: unknown) {
     super(message, cause === undefined ? {} : { cause });
@@ -28,10 +30,10 @@ export class OutcomeUnknown extends MillraceError {
    *
    * It is absent if the call was not an append, or if only a wait for a producer was aborted.
    */
-  retry?: (options?: { signal?: AbortSignal }) => Promise<{ start: number; end: number }>;
+  retry?: (options?: { signal?: AbortSignal }) => Promise<{ start: number; end: number; isRepeat: boolean }>;
 }
 
-/** An append has stored nothing, because its `matchSeqNum` or `fencingToken` differs from the stream's. */
+/** An append has stored nothing, because of its `matchSeqNum`, `fencingToken` or `epoch`. */
 export class ConditionFailed extends MillraceError {
   override name = "ConditionFailed";
   /** The stream's next sequence number, if the code is `seq_num_mismatch`. */
@@ -90,6 +92,7 @@ interface ErrorBody {
   message?: string;
   seq_num_mismatch?: number;
   fencing_token_mismatch?: string;
+  epoch?: number;
   tail?: { seq_num: number };
 }
 
@@ -143,10 +146,16 @@ export class AttemptError extends Error {
   }
 
   get isFailedCondition(): boolean {
-    return this.code === "seq_num_mismatch" || this.code === "fencing_token_mismatch";
+    return ["seq_num_mismatch", "fencing_token_mismatch", "epoch_mismatch"].includes(this.code);
   }
 
   final(isOutcomeUnknown = false): MillraceError {
+    const error = this.#classify(isOutcomeUnknown);
+    if (this.code === "epoch_mismatch") error.epoch = this.body.epoch;
+    return error;
+  }
+
+  #classify(isOutcomeUnknown: boolean): MillraceError {
     if (isOutcomeUnknown)
       return new OutcomeUnknown(
         this.code,

@@ -10,13 +10,16 @@ import { onAbort } from "./waiting.js";
 
 export const IS_NODE = typeof globalThis.process?.getBuiltinModule === "function";
 
+const API_ROOT = "/v1";
 const IDLE_CONNECTION_MS = 15_000;
 
 export type Headers = Readonly<Record<string, string>>;
 
 export interface Request {
-  method: "GET" | "POST" | "PATCH" | "DELETE";
-  /** Follows `/v1`, with the query. It is already percent-encoded. */
+  method: "GET" | "POST" | "PUT" | "PATCH" | "DELETE";
+  /** The default is `/v1`. */
+  root?: string;
+  /** Follows `root`, with the query. It is already percent-encoded. */
   path: string;
   headers: Headers;
   body?: string;
@@ -71,13 +74,11 @@ export function segment(name: string): string {
 class FetchEndpoint implements Endpoint {
   constructor(readonly url: string) {}
 
-  async send({ path, ...request }: Request, signal: AbortSignal): Promise<Response> {
+  async send({ root = API_ROOT, path, ...request }: Request, signal: AbortSignal): Promise<Response> {
     const fail = (cause: unknown) => Promise.reject(transportError(this.url, cause));
     // The cache would make a read wait for an identical one in another tab.
     const cache = request.method === "GET" ? "no-store" : "default";
-    const response = await fetch(`${this.url}/v1${path}`, { ...request, signal, cache, redirect: "manual" }).catch(
-      fail,
-    );
+    const response = await fetch(this.url + root + path, { ...request, signal, cache, redirect: "manual" }).catch(fail);
     const body = response.body?.pipeThrough(new TextDecoderStream()).getReader();
     return {
       status: response.status,
@@ -102,9 +103,9 @@ class NodeEndpoint implements Endpoint {
     this.#agent = new this.#library.Agent(options);
   }
 
-  send({ method, path, headers, body }: Request, signal: AbortSignal): Promise<Response> {
+  send({ method, root = API_ROOT, path, headers, body }: Request, signal: AbortSignal): Promise<Response> {
     return new Promise((resolve, reject) => {
-      const request = this.#library.request(`${this.url}/v1${path}`, { method, headers, agent: this.#agent });
+      const request = this.#library.request(this.url + root + path, { method, headers, agent: this.#agent });
       request.on("error", (error) => reject(this.#classify(request, error)));
       request.on("response", (response) => {
         const parts = response.setEncoding("utf8")[Symbol.asyncIterator]();

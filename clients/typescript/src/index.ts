@@ -1,7 +1,7 @@
 // The public interface of the package.
 
 export type { Names, Scope, TokenOptions } from "./access.js";
-export type { Conditions } from "./append/writer.js";
+export type { BatchOptions, Conditions } from "./append/conditions.js";
 export type { Attempt } from "./attempt.js";
 export { Basin, Client } from "./client.js";
 export type { KeyOptions } from "./client.js";
@@ -9,6 +9,8 @@ export type { BasinConfig, Compaction, StreamChanges, StreamConfig } from "./con
 export { Consumer } from "./consumer.js";
 export type { ConsumerConfig, SeekOptions } from "./consumer.js";
 export { ConditionFailed, MillraceError, OutcomeUnknown, RetryLater, SignedOut } from "./errors.js";
+export { Lease } from "./lease.js";
+export type { LeaseInfo, LeaseOptions } from "./lease.js";
 export type { BasinInfo, ConsumerInfo, ConsumerLag, ListOptions, StreamDescription, StreamInfo } from "./listing.js";
 export { Producer } from "./producer.js";
 export type { ProducerOptions, Ticket } from "./producer.js";

@@ -1,18 +1,17 @@
 // The retry rules of calls that manage resources (docs/contributors/client-rules.md).
 //
 // Most of these requests name their object without a condition, so a repeat could hit a newer object of that name. They
-// are never hedged, and are repeated only after an attempt without effect.
+// are never hedged, and are repeated only after an attempt without effect. An attempt ends when its node falls silent.
 
 import { Call, create } from "./call.js";
 import { AttemptError, decoding, MillraceError } from "./errors.js";
 import { type Headers, readBody, type Request } from "./http.js";
+import { PROBE, waitForSilence } from "./liveness.js";
 import { observeRequest, operationOf, silenceError } from "./observation.js";
 import { Retrier, TIMEOUT_MS_MAX } from "./retry.js";
 import type { Route, Transport } from "./transport.js";
 import { Scope, within } from "./waiting.js";
 
-/** It needs no permission. */
-const PROBE: Request = { method: "GET", path: "/admin/identity", headers: {} };
 const MISSING = new Set(["basin_not_found", "stream_not_found", "consumer_not_found"]);
 
 export interface ChangePlan<Body, Result> extends Request {
@@ -52,7 +51,7 @@ export function remove(transport: Transport, path: string, headers: Headers, sig
 
 /** Sends one attempt at a time. */
 export async function change<Body, Result>(transport: Transport, plan: ChangePlan<Body, Result>): Promise<Result> {
-  // A change cannot leave a frozen node, but a hedged probe can. A rejection is a response too.
+  // At a frozen node, a change would have an unknown outcome. A hedged probe avoids it. A rejection counts too.
   const probeError = await failureOf(transport, PROBE, plan.signal);
   if (probeError?.isRetryable) throw probeError.final();
   return new Change(transport, plan).run();
@@ -99,10 +98,12 @@ class Change<Body, Result> {
     const route = await this.transport.route(signal);
     const { timeLimitMs = TIMEOUT_MS_MAX } = this.plan;
     const attempt = new Scope();
+    const startedAt = performance.now();
     const observation = observeRequest(this.transport.settings, this.plan, route.endpoint);
     try {
-      const text = await within(this.#send(route, attempt.signal), timeLimitMs, signal);
-      if (text === undefined) throw silenceError(route.endpoint, timeLimitMs, operationOf(this.plan));
+      const silence = waitForSilence(this.transport, route, attempt.signal);
+      const text = await within(Promise.race([this.#send(route, attempt.signal), silence]), timeLimitMs, signal);
+      if (text === undefined) throw silenceError(route.endpoint, performance.now() - startedAt, operationOf(this.plan));
       observation?.end();
       return text;
     } catch (caught) {

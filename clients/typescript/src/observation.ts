@@ -22,6 +22,11 @@ const OPERATIONS: Record<string, string> = {
   "POST streams/*/locate": "Locate",
   "GET streams/*/records": "ReadSession",
   "GET streams/*/records/tail": "CheckTail",
+  "POST streams/*/lease": "AcquireLease",
+  "PUT streams/*/lease": "RenewLease",
+  "DELETE streams/*/lease": "ReleaseLease",
+  "GET streams/*/lease": "GetLease",
+  "POST streams/*/epoch/clear": "ClearEpoch",
   "GET consumers": "ListConsumers",
   "POST consumers": "CreateConsumer",
   "GET consumers/*": "GetConsumer",
@@ -33,6 +38,7 @@ const OPERATIONS: Record<string, string> = {
   "DELETE access-tokens/*": "RevokeAccessToken",
   "GET locations": "ListLocations",
   "GET admin/*": "Ping",
+  "GET health": "Ping",
 };
 const AWAITED: Record<string, string> = {
   Append: "the acknowledgement of an append",

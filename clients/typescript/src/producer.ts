@@ -1,8 +1,9 @@
 // A producer, which batches the records of one stream.
 
+import { checkBatchOptions, CONDITIONS, type Conditions } from "./append/conditions.js";
 import { Recovery } from "./append/recovery.js";
-import type { Conditions, Writer } from "./append/writer.js";
-import { AttemptError, check, checkInteger, describe, MillraceError, OutcomeUnknown } from "./errors.js";
+import type { Writer } from "./append/writer.js";
+import { AttemptError, check, describe, MillraceError, OutcomeUnknown } from "./errors.js";
 import { IS_NODE } from "./http.js";
 import { checkNames, type Names } from "./options.js";
 import { type Ack, BATCH_BYTES_MAX, BATCH_RECORDS_MAX, encodeRecord, type NewRecord } from "./records.js";
@@ -19,7 +20,7 @@ export interface ProducerOptions extends Conditions {
   bufferBytes?: number;
 }
 
-const PRODUCER_OPTIONS: Names<ProducerOptions> = { matchSeqNum: true, fencingToken: true, bufferBytes: true };
+const PRODUCER_OPTIONS: Names<ProducerOptions> = { ...CONDITIONS, bufferBytes: true };
 
 /** The producers that have unacknowledged records, with the transports of their clients. */
 const sending = new Map<Producer, Transport>();
@@ -73,7 +74,7 @@ export class Producer {
   constructor(stream: string, transport: Transport, writer: Writer, options: ProducerOptions) {
     checkNames(options, PRODUCER_OPTIONS);
     const { bufferBytes = 16 << 20, ...conditions } = options;
-    checkInteger("matchSeqNum", conditions.matchSeqNum);
+    checkBatchOptions(conditions);
     check(bufferBytes >= 0, "bufferBytes must not be negative");
     this.#stream = stream;
     this.#transport = transport;

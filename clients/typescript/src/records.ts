@@ -73,6 +73,8 @@ export interface Ack {
   start: number;
   /** One more than that of the last record. */
   end: number;
+  /** True if an earlier append with the same idempotency key has stored the batch, and this one has stored nothing. */
+  isRepeat: boolean;
 }
 
 export type SubscriptionEvent = Batch | Trimmed | StreamError;

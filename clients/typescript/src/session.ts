@@ -24,7 +24,7 @@ interface SessionPlan {
   path: string;
   headers: Headers;
   retryTimeMs?: number;
-  /** The shortest timeout of a session that has opened. */
+  /** The shortest timeout of a session that has delivered an event. */
   idleTimeoutMsMin?: number;
 }
 
@@ -33,7 +33,8 @@ export class Sessions<Types> {
   readonly retrier: Retrier;
   /** The ID of the stream that the last session has read. */
   streamId?: string;
-  readonly #idleTimeoutMsMin: number;
+  /** It is 0 until the first event. */
+  #idleTimeoutMsMin = 0;
   #timeoutMs: number;
   #timedOutAt = 0;
 
@@ -42,7 +43,6 @@ export class Sessions<Types> {
     private readonly plan: SessionPlan,
   ) {
     this.retrier = new Retrier(transport, plan.retryTimeMs);
-    this.#idleTimeoutMsMin = Math.max(plan.idleTimeoutMsMin ?? 0, transport.settings.silenceTimeMs);
     this.#timeoutMs = transport.settings.silenceTimeMs;
   }
 
@@ -57,6 +57,7 @@ export class Sessions<Types> {
         if (data === "[DONE]") return;
         if (event === "error") throw AttemptError.parse(data);
         this.retrier.recordProgress();
+        this.#idleTimeoutMsMin = this.plan.idleTimeoutMsMin ?? 0;
         if (performance.now() - this.#timedOutAt > TIMEOUT_MS_MAX) {
           this.#timeoutMs = this.transport.settings.silenceTimeMs;
         }
@@ -74,7 +75,7 @@ export class Sessions<Types> {
 
   /** The server sends nothing until its first read has finished, which can take seconds for records in the tier. */
   #open(query: Query, signal: AbortSignal): Promise<Attempt & { response: Response }> {
-    const keepaliveMs = Math.min(Math.floor(this.#idleTimeoutMsMin / 2), KEEPALIVE_MS_MAX);
+    const keepaliveMs = Math.min(Math.floor(this.transport.settings.silenceTimeMs / 2), KEEPALIVE_MS_MAX);
     let path = `${this.plan.path}?keepalive_ms=${keepaliveMs}`;
     for (const [name, value] of Object.entries(query)) {
       if (value !== undefined) path += `&${name}=${encodeURIComponent(value)}`;

@@ -1,14 +1,16 @@
 // The handle of a stream.
 
-import type { Multiplexers } from "./append/multiplexer.js";
+import { type BatchOptions, checkBatchOptions, CONDITIONS, type Conditions } from "./append/conditions.js";
 import { type AppendContext, AppendQueue } from "./append/queue.js";
-import { type Conditions, encodeAddress, Writer } from "./append/writer.js";
+import { encodeAddress } from "./append/writer.js";
 import { query } from "./call.js";
 import { decodeStreamConfig, encodeStreamConfig, type StreamChanges, type StreamConfig } from "./config.js";
 import { check, checkInteger } from "./errors.js";
 import { toJson } from "./fields.js";
+import { LeaseCalls } from "./grant.js";
 import { checkGuarantees, isInObjectStorage } from "./guarantees.js";
 import { type Headers, type Request, segment } from "./http.js";
+import { decodeLease, Lease, type LeaseInfo, type LeaseOptions } from "./lease.js";
 import { decodeDescription, type StreamDescription } from "./listing.js";
 import { change, ensure, remove } from "./management.js";
 import { BACKGROUND } from "./observation.js";
@@ -28,7 +30,9 @@ import { type CallOptions, signalOf } from "./settings.js";
 import type { Transport } from "./transport.js";
 import type { Position } from "./wire.js";
 
-const APPEND_OPTIONS: Names<Conditions & CallOptions> = { matchSeqNum: true, fencingToken: true, signal: true };
+const COMMAND_OPTIONS: Names<Conditions & CallOptions> = { ...CONDITIONS, signal: true };
+const APPEND_OPTIONS: Names<BatchOptions & CallOptions> = { ...COMMAND_OPTIONS, idempotencyKey: true };
+const LEASE_OPTIONS: Names<LeaseOptions> = { holder: true, durationMs: true, waitMs: true, signal: true };
 
 /** An append-only sequence of records. Get one with `Basin.stream`. */
 export class Stream {
@@ -37,7 +41,7 @@ export class Stream {
   readonly #path: string;
   readonly #headers: Headers;
   readonly #address: string;
-  readonly #multiplexers: Multiplexers;
+  readonly #appends: AppendContext;
   readonly #queue: AppendQueue;
 
   /** @internal */
@@ -47,7 +51,7 @@ export class Stream {
     this.#path = `/streams/${segment(name)}`;
     this.#headers = headers;
     this.#address = encodeAddress(name, headers);
-    this.#multiplexers = appends.multiplexers;
+    this.#appends = appends;
     this.#queue = new AppendQueue(appends, this.#address);
   }
 
@@ -121,7 +125,7 @@ export class Stream {
     checkInteger("seqNum", seqNum ?? NaN);
     const body = new Uint8Array(8);
     new DataView(body.buffer).setBigUint64(0, BigInt(seqNum));
-    const { signal, ...conditions } = checkAppendOptions(options);
+    const { signal, ...conditions } = checkAppendOptions(options, COMMAND_OPTIONS);
     return this.#queue.append(encodeBatch([{ body, headers: { "": "trim" } }]), conditions, signal, true);
   }
 
@@ -141,14 +145,14 @@ export class Stream {
    * If an append fails for the retry time, the calls behind it fail too. Concurrent appends of different handles share
    * requests.
    *
-   * @throws {ConditionFailed} The tail differs from `matchSeqNum`, or the stream's token from `fencingToken`.
+   * @throws {ConditionFailed} The stream does not accept `matchSeqNum`, `fencingToken` or `epoch`.
    * @throws {OutcomeUnknown} The records may or may not be stored. Its `retry` stores them once.
    * @throws {MillraceError} Nothing was stored.
    */
-  async append(records: NewRecord | readonly NewRecord[], options: Conditions & CallOptions = {}): Promise<Ack> {
+  async append(records: NewRecord | readonly NewRecord[], options: BatchOptions & CallOptions = {}): Promise<Ack> {
     const isRecord = typeof options !== "object" || ArrayBuffer.isView(options) || "body" in options;
     check(!isRecord, "the second argument of append has its options; put several records into an array");
-    const { signal, ...conditions } = checkAppendOptions(options);
+    const { signal, ...conditions } = checkAppendOptions(options, APPEND_OPTIONS);
     return this.#queue.append(encodeBatch([records].flat()), conditions, signal);
   }
 
@@ -161,9 +165,49 @@ export class Stream {
     return this.append({ body: token, headers: { "": "fence" } }, options);
   }
 
+  /**
+   * Acquires the stream's lease, and renews it in the background. The stream must exist. The option `signal` applies
+   * only to this call.
+   *
+   * @throws {OutcomeUnknown} An attempt may have acquired the lease, which then expires by itself.
+   * @throws {MillraceError} The code is `lease_held` if another process still holds the lease after `waitMs`.
+   */
+  async acquireLease(options: LeaseOptions): Promise<Lease> {
+    checkNames(options, LEASE_OPTIONS);
+    const { holder, durationMs, waitMs = 0, signal } = options;
+    check(typeof holder === "string", "holder must be a name for this process");
+    const isDuration = typeof durationMs === "number" && durationMs >= 1000 && durationMs <= 3_600_000;
+    check(isDuration, "durationMs must be a number from 1,000 to 3,600,000");
+    check(typeof waitMs === "number" && waitMs >= 0, "waitMs must be a number of at least 0");
+    const calls = new LeaseCalls(this.#transport, this.#appends.featureLevel, `${this.#path}/lease`, this.#headers);
+    return new Lease(this.name, calls, await calls.acquire({ holder, durationMs, waitMs, signal }));
+  }
+
+  /** Returns the stream's lease, or `undefined` if no process holds it. */
+  async describeLease(options?: CallOptions): Promise<LeaseInfo | undefined> {
+    const signal = signalOf(options);
+    const path = `${this.#path}/lease`;
+    return query(this.#transport, { method: "GET", path, headers: this.#headers, signal, decode: decodeLease });
+  }
+
+  /**
+   * Makes the stream forget its epoch, so that it accepts any or none. It does nothing if the stream has none. An
+   * attempt with an unknown outcome is not repeated.
+   *
+   * @throws {ConditionFailed} The stream has another epoch than `epoch`. The error's `epoch` is the current one.
+   */
+  async clearEpoch(epoch: number, options?: CallOptions): Promise<void> {
+    const signal = signalOf(options);
+    checkInteger("epoch", epoch ?? NaN);
+    await this.#appends.featureLevel.require(signal);
+    const path = `${this.#path}/epoch/clear`;
+    const request: Request = { method: "POST", path, headers: this.#headers, body: toJson({ epoch }) };
+    return change(this.#transport, { ...request, signal, decode: () => {} });
+  }
+
   /** Returns a producer, which batches records. */
   producer(options: ProducerOptions = {}): Producer {
-    const writer = new Writer(this.#multiplexers, this.#address);
+    const writer = this.#appends.newWriter(this.#address);
     // A batch has the records of many callers.
     writer.context = BACKGROUND;
     return new Producer(this.name, this.#transport, writer, options);
@@ -186,9 +230,9 @@ function escapeToAscii(json: string): string {
   return json.replace(/[^ -~]/g, (each) => `\\u${each.charCodeAt(0).toString(16).padStart(4, "0")}`);
 }
 
-function checkAppendOptions(options: Conditions & CallOptions): Conditions & CallOptions {
-  checkNames(options, APPEND_OPTIONS);
-  checkInteger("matchSeqNum", options.matchSeqNum);
+function checkAppendOptions<T extends BatchOptions>(options: T, names: Names<NoInfer<T>>): T {
+  checkNames(options, names);
+  checkBatchOptions(options);
   return options;
 }
 

@@ -10,7 +10,7 @@ import type { Transport } from "./transport.js";
 import { Scope } from "./waiting.js";
 import type { SubscriptionEvents } from "./wire.js";
 
-/** A timeout ends the subscription, so it is longer than that of a reader. */
+/** A timeout ends a subscription that has started, so it is longer than that of a reader. */
 const IDLE_TIMEOUT_MS_MIN = 10_000;
 
 export interface SubscribeOptions extends CallOptions {

@@ -35,6 +35,7 @@ export class Transport {
   readonly closed = this.#closing.signal;
   readonly requestSlots = new Semaphore(REQUESTS_MAX);
   readonly admission: Admission;
+  readonly endpoints: readonly Endpoint[];
   /** True once the producers accept no more records. */
   isClosing = false;
   warnedAt = -Infinity;
@@ -45,15 +46,14 @@ export class Transport {
   /** Where such an entry last failed. */
   failedEndpoint: Endpoint;
   #preferred: Endpoint;
-  readonly #endpoints: Endpoint[];
   readonly #avoidedUntil = new Map<Endpoint, number>();
   #token?: string;
   #tokenFetch?: Promise<string>;
 
   constructor(readonly settings: Settings) {
     this.admission = new Admission(settings.silenceTimeMs);
-    this.#endpoints = settings.endpoints.map((url) => createEndpoint(url, settings.tls));
-    this.#preferred = this.#endpoints[0]!;
+    this.endpoints = settings.endpoints.map((url) => createEndpoint(url, settings.tls));
+    this.#preferred = this.endpoints[0]!;
     this.failedEndpoint = this.#preferred;
   }
 
@@ -110,7 +110,7 @@ export class Transport {
 
   close(): void {
     this.#closing.abort(new AttemptError("closed", "the client is closed"));
-    for (const endpoint of this.#endpoints) endpoint.closeIdleConnections?.();
+    for (const endpoint of this.endpoints) endpoint.closeIdleConnections?.();
   }
 
   #isServing(endpoint: Endpoint): boolean {
@@ -119,8 +119,8 @@ export class Transport {
 
   /** If all others are avoided, the client leaves the failed endpoint only if that does not respond either. */
   #endpointAfter(failed: Endpoint, error: AttemptError): Endpoint {
-    const index = this.#endpoints.indexOf(failed);
-    const others = [...this.#endpoints.slice(index + 1), ...this.#endpoints.slice(0, index)];
+    const index = this.endpoints.indexOf(failed);
+    const others = [...this.endpoints.slice(index + 1), ...this.endpoints.slice(0, index)];
     const fallback = error.body.code ? failed : (others[0] ?? failed);
     return others.find((each) => (this.#avoidedUntil.get(each) ?? 0) <= performance.now()) ?? fallback;
   }

@@ -13,7 +13,7 @@ export interface WireRecord extends Position {
 /** A line of the response to a multiplexed append. It has either `ack`, `location`, or `error` and `status`. */
 export interface EntryResult {
   id: number;
-  ack: Record<"start" | "end" | "tail", Position>;
+  ack: Record<"start" | "end" | "tail", Position> & { is_repeat?: boolean };
   location: { stream_id: string; tail: Position };
   error?: object;
   status: number;
@@ -66,6 +66,13 @@ export interface WireDescription {
   first_seq_num: number;
   tail: Position & { timestamp: number };
   stored_bytes: number;
+}
+
+export interface WireLease {
+  holder: string;
+  generation: number;
+  duration_ms: number;
+  expires_in_ms: number;
 }
 
 export interface WireConsumer extends WireResource {

@@ -6,7 +6,7 @@ import http from "node:http";
 import { text } from "node:stream/consumers";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
-import { Client, SignedOut } from "@millrace/client";
+import { Client, ConditionFailed, SignedOut } from "@millrace/client";
 
 const target = process.env.S2_ACCOUNT_ENDPOINT;
 const logger = { warn() {}, info() {} };
@@ -66,7 +66,8 @@ test("records keep their bytes, headers and timestamps", async () => {
   const stream = (await newBasin()).stream("a/b ?#%2e+é");
   const bytes = Uint8Array.from({ length: 256 }, (_, index) => index).subarray(1);
   const headers = new Map([["näme", "välue"]]).set(bytes, bytes);
-  assert.deepEqual(await stream.append([{ body: bytes, headers, timestamp: 5 }, "\ufeff😀", ""]), { start: 0, end: 3 });
+  const ack = await stream.append([{ body: bytes, headers, timestamp: 5 }, "\ufeff😀", ""]);
+  assert.deepEqual(ack, { start: 0, end: 3, isRepeat: false });
   for await (const record of stream.read()) {
     assert.deepEqual([record.body, ...record.headers[1]], [bytes, bytes, bytes]);
     assert.deepEqual([record.timestamp, record.header("näme")], [5, "välue"]);
@@ -351,7 +352,7 @@ test("the retry of an aborted append keeps its writer, and its tail however old 
   const retries = Promise.all([retry(), retry()]);
   requests[0].response.destroy();
   (await held(1)).forward();
-  assert.deepEqual(await retries, Array(2).fill({ start: 1, end: 2 }));
+  assert.deepEqual(await retries, Array(2).fill({ start: 1, end: 2, isRepeat: false }));
   assert.equal(requests[1].body, requests[0].body);
 });
 
@@ -412,7 +413,7 @@ test("a record that a failed producer refuses has no effect and no retry", async
   assert.deepEqual([refused.outcome, refused.code, refused.retry], ["no_effect", unknown.code, undefined]);
   const retry = refused.cause.retry();
   (await held(1)).forward();
-  assert.deepEqual(await retry, { start: 0, end: 1 });
+  assert.deepEqual(await retry, { start: 0, end: 1, isRepeat: false });
 });
 
 test("only a plain append continues in a new stream of the same name", async () => {
@@ -540,4 +541,116 @@ test("an exception of the hook is logged, and fails no call", async () => {
     assert.ok(warnings.includes(`the hook onAttempt has failed: ${operation}`), operation);
   }
   assert.throws(() => connect({ onAttempt: true }), { code: "invalid" });
+});
+
+const LONG_LEASE = { holder: "holder", durationMs: 600_000 };
+
+async function newStream(basin) {
+  const stream = basin.stream("s");
+  await stream.ensure();
+  return stream;
+}
+
+test("invalid keys, epochs and options of leases are refused", async () => {
+  const stream = await newStream(await newBasin());
+  for (const options of [
+    { idempotencyKey: 1 },
+    { idempotencyKey: null },
+    { idempotencyKey: "\ud800" },
+    { epoch: 1.5 },
+  ]) {
+    await assert.rejects(stream.append("x", options), { code: "invalid" });
+  }
+  assert.throws(() => stream.producer({ idempotencyKey: "k" }), { code: "invalid" });
+  await assert.rejects(stream.clearEpoch(), { code: "invalid" });
+  for (const options of [{ durationMs: 10 }, { durationMs: NaN }, { waitMs: -1 }, { wait: 1 }, { holder: "" }]) {
+    await assert.rejects(stream.acquireLease({ ...LONG_LEASE, ...options }), { code: "invalid", outcome: "no_effect" });
+  }
+  assert.equal(await stream.tail(), 0);
+});
+
+test("appends that share a request keep their own keys and epochs", async (t) => {
+  const { basin, held } = await proxied(t, (body) => body.includes('"idempotency_key":"shared'));
+  const streams = ["a", "b"].map((name) => basin.stream(name));
+  for (const stream of streams) await stream.append("first", { idempotencyKey: "first" });
+  const acks = Promise.all(streams.map((each, n) => each.append("x", { idempotencyKey: `shared ${n}`, epoch: n + 1 })));
+  const request = await held(0);
+  request.forward();
+  await acks;
+  const fields = JSON.parse(request.body).entries.map(({ append }) => `${append.idempotency_key}/${append.epoch}`);
+  assert.deepEqual(fields, ["shared 0/1", "shared 1/2"]);
+  const error = await streams[1].append("stale", { epoch: 1 }).catch((error) => error);
+  assert.deepEqual([error instanceof ConditionFailed, error.epoch], [true, 2]);
+});
+
+test("a retry keeps its forgotten writer once the key may have expired", async (t) => {
+  const { basin, held } = await proxied(t, isAppend, { retryTimeMs: 0 });
+  const failure = basin
+    .stream("s")
+    .append("x", { idempotencyKey: "k" })
+    .catch((error) => error);
+  (await held(0)).response.destroy();
+  const { retry } = await failure;
+  const later = Date.now() + 600_000;
+  t.mock.method(Date, "now", () => later);
+  const retried = retry();
+  assert.ok(writerOf(await held(1)));
+  refuse((await held(1)).response, 409, { code: "outcome_unknown", message: "scripted" });
+  await assert.rejects(retried, { code: "outcome_unknown", outcome: "unknown" });
+});
+
+test("the end of a scope releases its lease, and a standby gets a higher generation", async () => {
+  const stream = await newStream(await newBasin());
+  let first, standby;
+  {
+    await using lease = await stream.acquireLease(LONG_LEASE);
+    first = lease;
+    standby = stream.acquireLease({ ...LONG_LEASE, holder: "standby", waitMs: Infinity });
+    const { holder, generation, durationMs } = await stream.describeLease();
+    assert.deepEqual([holder, generation, durationMs, lease.isHeld], ["holder", lease.generation, 600_000, true]);
+    await stream.append("x", { fencingToken: lease.token, signal: lease.signal });
+  }
+  assert.deepEqual([first.isHeld, first.signal.reason.code], [false, "closed"]);
+  const second = await standby;
+  assert.ok(second.generation > first.generation);
+  await assert.rejects(first.release(), { code: "lease_lost", outcome: "no_effect" });
+  await second.release();
+  assert.equal(await stream.describeLease(), undefined);
+});
+
+test("a signal ends the wait for a lease, and closing the client ends a lease", async () => {
+  const client = connect();
+  const stream = await newStream(await newBasin(client));
+  await using lease = await stream.acquireLease(LONG_LEASE);
+  const waiting = stream.acquireLease({ ...LONG_LEASE, waitMs: Infinity, signal: AbortSignal.timeout(50) });
+  await assert.rejects(waiting, { code: "aborted" });
+  await client.close();
+  assert.deepEqual([lease.isHeld, lease.signal.reason.code], [false, "closed"]);
+});
+
+test("a lease counts from the sending of its request, and ends without any timer", async (t) => {
+  const { basin, held } = await proxied(t, (body) => body.includes("attempt_id"));
+  const stream = await newStream(basin);
+  const now = performance.now.bind(performance);
+  let offsetMs = 0;
+  t.mock.method(performance, "now", () => now() + offsetMs);
+  const acquisition = stream.acquireLease(LONG_LEASE);
+  const request = await held(0);
+  offsetMs = 100_000;
+  request.forward();
+  await using lease = await acquisition;
+  assert.ok(lease.isHeld);
+  offsetMs = 600_000;
+  assert.ok(!lease.isHeld);
+});
+
+test("a lease is lost when no renewal gets a response", async (t) => {
+  const { basin } = await proxied(t, (body) => body.startsWith('{"token"'));
+  const stream = await newStream(basin);
+  // On a busy machine, the acquisition itself can need a renewal.
+  let lease;
+  const options = { holder: "holder", durationMs: 1000, waitMs: Infinity };
+  await until(async () => (lease = await stream.acquireLease(options).catch(() => {})));
+  await once(lease.signal, "abort");
+  assert.deepEqual([lease.isHeld, lease.signal.reason.code], [false, "lease_lost"]);
 });

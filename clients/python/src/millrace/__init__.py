@@ -11,6 +11,7 @@ from .client import Basin, Client, Stream
 from .config import BasinConfig, Compaction, StreamConfig
 from .consumer import Consumer
 from .errors import ConditionFailed, Error, Outcome, OutcomeUnknown, RetryLater, SignedOut
+from .lease import Lease, LeaseInfo
 from .listing import BasinInfo, ConsumerInfo, ConsumerLag, Listing, StreamDescription, StreamInfo
 from .producer import Producer, Ticket
 from .reader import Reader
@@ -34,6 +35,8 @@ __all__ = [
     "ConsumerInfo",
     "ConsumerLag",
     "Error",
+    "Lease",
+    "LeaseInfo",
     "Listing",
     "Outcome",
     "OutcomeUnknown",

@@ -8,6 +8,7 @@ import abc
 import asyncio
 import dataclasses
 import json
+import math
 import time
 from collections.abc import Callable
 from typing import Any, Generic, TypeVar
@@ -49,6 +50,9 @@ class HedgedRequest(abc.ABC, Generic[T]):
     def __init__(self, transport: Transport, request: Request, *, is_urgent: bool, open_max: int = 2) -> None:
         self.may_have_effect = False
         """True if an attempt has ended without a response, or with an error that leaves its outcome unknown."""
+        self.patience_min = transport.settings.silence_time
+        """The seconds after which the first attempt is overdue. Each timeout doubles them, up to `patience_max`."""
+        self.patience_max = math.inf
         self._transport = transport
         self._request = request
         self._request_bytes = len(request.body or b"")
@@ -85,14 +89,14 @@ class HedgedRequest(abc.ABC, Generic[T]):
 
     async def _try_repeatedly(self, retrier: Retrier, pace: Pace) -> AttemptError | None:
         """Returns None after a success, or the error after which no attempt may start."""
-        patience = pace.patience(self._request_bytes, self._transport.settings.silence_time)
+        patience = pace.patience(self._request_bytes, self.patience_min)
         time_limit = attempt_time_max(max(retrier.retry_time, patience), self._request_bytes)
         while not self._result.done():
             error = await self._try_once(pace, patience, time_limit)
             if error is None or self._result.done():
                 break
             if error.code == "timeout":
-                patience = doubled(patience)
+                patience = min(doubled(patience), self.patience_max)
             if (delay := retrier.next_delay(error)) is None:
                 return error
             await asyncio.wait([self._result], timeout=delay)

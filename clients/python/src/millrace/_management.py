@@ -1,15 +1,17 @@
 """The retry rules of calls that manage resources (docs/contributors/client-rules.md).
 
 Most of these requests name their object without a condition, so a repeat could hit a newer object of that name. They
-are never hedged, and are repeated only after an attempt without effect.
+are never hedged, and are repeated only after an attempt without effect. An attempt ends when its node falls silent.
 """
 
 import asyncio
 import json
+import time
 from collections.abc import Callable
 from typing import Any, TypeVar
 
 from ._call import Call, create
+from ._liveness import PROBE, wait_for_silence
 from ._observation import observing, operation_of, silence_error
 from ._retry import TIMEOUT_MAX, Retrier
 from ._transport import Request, Route, Transport, read_body
@@ -17,8 +19,6 @@ from .errors import AttemptError, Error, decoding
 
 T = TypeVar("T")
 
-_PROBE = Request("GET", "/admin/identity", {})
-"""It needs no permission."""
 _MISSING = ("basin_not_found", "stream_not_found", "consumer_not_found")
 
 
@@ -77,9 +77,9 @@ async def _exists(transport: Transport, lookups: tuple[Request, ...], denial: Er
 
 
 async def _find_responsive_endpoint(transport: Transport) -> None:
-    """A change cannot leave a frozen node, but a hedged probe can. A rejection is a response too."""
+    """At a frozen node, a change would have an unknown outcome. A hedged probe avoids it. A rejection counts too."""
     try:
-        await Call(transport, _PROBE, ignore).run()
+        await Call(transport, PROBE, ignore).run()
     except AttemptError as error:
         if error.is_retryable:
             raise error.final() from error.__cause__
@@ -99,8 +99,18 @@ async def _attempt(transport: Transport, request: Request, decode: Callable[[Any
 
 
 async def _exchange(transport: Transport, route: Route, request: Request, time_limit: float) -> bytes:
-    try:
-        async with asyncio.timeout(time_limit), transport.send(route, request) as response:
+    async def send() -> bytes:
+        async with transport.send(route, request) as response:
             return await read_body(response)
-    except TimeoutError:
-        raise silence_error(route.pool.endpoint, time_limit, operation_of(request)) from None
+
+    started_at = time.monotonic()
+    sending = asyncio.create_task(send())
+    silence = asyncio.create_task(wait_for_silence(transport, route.pool.endpoint))
+    try:
+        done, _ = await asyncio.wait([sending, silence], timeout=time_limit, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        sending.cancel()
+        silence.cancel()
+    if sending not in done:
+        raise silence_error(route.pool.endpoint, time.monotonic() - started_at, operation_of(request))
+    return sending.result()

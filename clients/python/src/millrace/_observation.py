@@ -29,6 +29,11 @@ _OPERATIONS = {
     "POST streams/*/locate": "Locate",
     "GET streams/*/records": "ReadSession",
     "GET streams/*/records/tail": "CheckTail",
+    "POST streams/*/lease": "AcquireLease",
+    "PUT streams/*/lease": "RenewLease",
+    "DELETE streams/*/lease": "ReleaseLease",
+    "GET streams/*/lease": "GetLease",
+    "POST streams/*/epoch/clear": "ClearEpoch",
     "GET consumers": "ListConsumers",
     "POST consumers": "CreateConsumer",
     "GET consumers/*": "GetConsumer",
@@ -40,6 +45,7 @@ _OPERATIONS = {
     "DELETE access-tokens/*": "RevokeAccessToken",
     "GET locations": "ListLocations",
     "GET admin/*": "Ping",
+    "GET health": "Ping",
 }
 """By the method and the path, in which `*` stands for a name."""
 _AWAITED = {

@@ -39,7 +39,7 @@ class Event(NamedTuple):
 class Sessions:
     """Opens one session after another for a reader or a subscription, and keeps their timeout and backoff.
 
-    Once a session is open, its timeout is at least `idle_timeout_min` seconds.
+    Once a session has delivered an event, its timeout is at least `idle_timeout_min` seconds.
     """
 
     def __init__(self, transport: Transport, retry_time: float, idle_timeout_min: float = 0.0) -> None:
@@ -51,12 +51,13 @@ class Sessions:
         self._timeout_min = transport.settings.silence_time
         self._timeout = self._timeout_min
         self._timed_out_at = 0.0
+        self._has_started = False
 
     async def events(
         self, path: str, query: Mapping[str, Any], headers: Mapping[str, str]
     ) -> AsyncGenerator[Event, None]:
         """Yields the events of a new session until the server completes it. Raises `AttemptError` otherwise."""
-        keepalive_ms = min(int(max(self._timeout_min, self._idle_timeout_min) * 500), _KEEPALIVE_MS_MAX)
+        keepalive_ms = min(int(self._timeout_min * 500), _KEEPALIVE_MS_MAX)
         parameters = {name: value for name, value in query.items() if value is not None}
         encoded = urllib.parse.urlencode(parameters | {"keepalive_ms": keepalive_ms}, quote_via=urllib.parse.quote)
         request = Request("GET", f"{path}?{encoded}", {**headers, "accept": "text/event-stream"})
@@ -100,7 +101,7 @@ class Sessions:
         """The timeout runs only while the caller waits, and any byte restarts it."""
         event_bytes = 0
         while True:
-            timeout = max(self._timeout, self._idle_timeout_min)
+            timeout = max(self._timeout, self._idle_timeout_min) if self._has_started else self._timeout
             for share in TIMEOUT_STEPS:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(share * timeout):
@@ -117,6 +118,7 @@ class Sessions:
             yield chunk
 
     def _record_progress(self) -> None:
+        self._has_started = True
         self.retrier.record_progress()
         if self._timeout > self._timeout_min and time.monotonic() - self._timed_out_at > TIMEOUT_MAX:
             self._timeout = self._timeout_min

@@ -36,9 +36,10 @@ _AVOIDANCE_TIME = 5.0
 class Request:
     method: str
     path: str
-    """Follows `/v1`, with the query. It is already percent-encoded."""
+    """Follows `root`, with the query. It is already percent-encoded."""
     headers: Mapping[str, str]
     body: bytes | None = None
+    root: str = "/v1"
 
 
 def quote(name: str) -> str:
@@ -186,7 +187,7 @@ class Transport:
                 headers["content-type"] = "application/json"
             if pool.session.closed:
                 raise AttemptError("connect", f"the connections to {pool.endpoint} were closed")
-            url = yarl.URL(f"{pool.endpoint}/v1{request.path}", encoded=True)
+            url = yarl.URL(f"{pool.endpoint}{request.root}{request.path}", encoded=True)
             middlewares = [_prevent_silent_repeat] if request.method == "DELETE" else None
             attempt = pool.session.request(
                 request.method, url, headers=headers, data=request.body, allow_redirects=False, middlewares=middlewares

@@ -12,7 +12,7 @@ import functools
 from collections.abc import Awaitable, Callable, Generator, Iterator
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
-from . import client, consumer, producer, subscription
+from . import client, consumer, lease, producer, subscription
 from ._exits import PROGRAM_IS_ENDING
 from ._loop_thread import Call, leave_block, run
 from .errors import Error, OutcomeUnknown
@@ -20,7 +20,7 @@ from .listing import Listing
 from .reader import Reader
 from .records import Batch, NewRecord, StoredRecord, StreamError, Trimmed
 
-__all__ = ["Basin", "Client", "Consumer", "Producer", "Stream", "Subscription", "Ticket"]
+__all__ = ["Basin", "Client", "Consumer", "Lease", "Producer", "Stream", "Subscription", "Ticket"]
 
 A = TypeVar("A")
 P = ParamSpec("P")
@@ -132,6 +132,41 @@ class Producer(_Wrapper[producer.Producer]):
         _leave(self._wrapped, exception)
 
 
+class Lease(_Wrapper[lease.Lease]):
+    """See `millrace.Lease`. Use it in `with`. The background thread renews it, whatever the caller does meanwhile."""
+
+    lost = _blocking(lease.Lease.lost)
+    release = _blocking(lease.Lease.release)
+
+    @property
+    def token(self) -> str:
+        return self._wrapped.token
+
+    @property
+    def generation(self) -> int:
+        return self._wrapped.generation
+
+    @property
+    def is_held(self) -> bool:
+        return self._wrapped.is_held
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, _type: object, exception: BaseException | None, _traceback: object) -> None:
+        leave_block(lambda: self._wrapped.__aexit__(None, exception, None))
+
+
+def _acquiring(
+    method: Callable[Concatenate[A, P], Awaitable[lease.Lease]],
+) -> Callable[Concatenate[_Wrapper[A], P], Lease]:
+    @functools.wraps(method)
+    async def acquire(wrapped: A, /, *args: P.args, **kwargs: P.kwargs) -> Lease:
+        return Lease(await method(wrapped, *args, **kwargs))
+
+    return _blocking(acquire)
+
+
 class Subscription(_Wrapper[subscription.Subscription]):
     """See `millrace.Subscription`. Use it in `with`."""
 
@@ -202,6 +237,9 @@ class Stream(_Wrapper[client.Stream]):
     tail = _blocking(client.Stream.tail)
     append = _blocking(client.Stream.append)
     fence = _blocking(client.Stream.fence)
+    acquire_lease = _acquiring(client.Stream.acquire_lease)
+    describe_lease = _blocking(client.Stream.describe_lease)
+    clear_epoch = _blocking(client.Stream.clear_epoch)
     producer = _wrapping(client.Stream.producer, Producer)
     read = _wrapping(client.Stream.read, _iterate)
 

@@ -10,11 +10,14 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any, Self
 
+from ._append.conditions import Conditions, check_epoch
 from ._append.queue import AppendQueue
-from ._append.writer import Conditions, Writer, encode_address
+from ._append.writer import Writer, encode_address
 from ._call import query
 from ._exits import close_transport, flush_producers, is_cancellation, is_orderly, running_loop
+from ._feature_level import FeatureLevel
 from ._guarantees import Guarantees, real_class
+from ._lease_calls import LeaseCalls
 from ._management import change, ensure, ignore
 from ._settings import Settings, Token, load_tls, parse_endpoints
 from ._transport import Request, Transports, quote
@@ -30,6 +33,7 @@ from .config import (
 )
 from .consumer import Consumer
 from .errors import Error
+from .lease import Lease, LeaseInfo, decode_lease
 from .listing import (
     BasinInfo,
     ConsumerInfo,
@@ -321,7 +325,14 @@ class Stream:
         """
         await change(self._transports.current(), Request("DELETE", self._path, self._headers), ignore)
 
-    async def trim(self, seq_num: int, *, match_seq_num: int | None = None, fencing_token: str | None = None) -> Ack:
+    async def trim(
+        self,
+        seq_num: int,
+        *,
+        match_seq_num: int | None = None,
+        fencing_token: str | None = None,
+        epoch: int | None = None,
+    ) -> Ack:
         """Deletes the records before `seq_num`, by appending a command record. The errors are those of `append`.
 
         A retry never reaches a newer stream of this name.
@@ -329,7 +340,7 @@ class Stream:
         if not 0 <= seq_num < 1 << 64:
             raise Error("invalid", f"a sequence number is an unsigned 64-bit integer, unlike {seq_num}")
         command = Record(seq_num.to_bytes(8, "big"), headers=[("", "trim")])
-        conditions = Conditions(match_seq_num, fencing_token)
+        conditions = Conditions(match_seq_num, fencing_token, epoch)
         return await self._current_queue().append([encode_record(command).json], conditions, is_trim=True)
 
     async def tail(self) -> int:
@@ -338,7 +349,12 @@ class Stream:
         return await query(self._transports.current(), request, lambda body: int(body["tail"]["seq_num"]))
 
     async def append(
-        self, *records: NewRecord, match_seq_num: int | None = None, fencing_token: str | None = None
+        self,
+        *records: NewRecord,
+        match_seq_num: int | None = None,
+        fencing_token: str | None = None,
+        epoch: int | None = None,
+        idempotency_key: str | None = None,
     ) -> Ack:
         """Stores up to 1,000 records and 1 MiB atomically and once, and returns when they are durable.
 
@@ -347,36 +363,95 @@ class Stream:
         logged. Any other cancelled append is dropped. If an append fails for the retry time, the calls behind it fail
         too. Concurrent appends of different handles share requests.
 
+        Args:
+            records: The records of the batch.
+            match_seq_num: The sequence number that the first record must get.
+            fencing_token: The token that the stream must have.
+            epoch: The writer's epoch, such as `Lease.generation`. The stream remembers the highest one, and then
+                rejects records with a lower one or none. Raising it needs the operation `fence`.
+            idempotency_key: A name for the batch, of 1 to 128 bytes. Within the server's window, by default five
+                minutes, a repeat from any process stores nothing, and returns the original positions with `is_repeat`.
+                Other records with the same key fail with `idempotency_key_conflict`.
+
         Raises:
-            ConditionFailed: The tail differs from `match_seq_num`, or the stream's token from `fencing_token`.
+            ConditionFailed: The stream does not accept `match_seq_num`, `fencing_token` or `epoch`.
             OutcomeUnknown: The records may or may not be stored. Its `retry` stores them once.
             Error: Nothing was stored.
         """
         encoded = [encode_record(record) for record in records]
         check_batch(len(encoded), sum(record.metered_bytes for record in encoded))
-        conditions = Conditions(match_seq_num, fencing_token)
+        conditions = Conditions(match_seq_num, fencing_token, epoch, idempotency_key)
         return await self._current_queue().append([record.json for record in encoded], conditions)
 
-    async def fence(self, token: str, *, match_seq_num: int | None = None, fencing_token: str | None = None) -> Ack:
+    async def fence(
+        self,
+        token: str,
+        *,
+        match_seq_num: int | None = None,
+        fencing_token: str | None = None,
+        epoch: int | None = None,
+    ) -> Ack:
         """Sets the stream's fencing token, so that appends with another one fail. Those without a token still succeed.
 
         The token has at most 36 bytes. Never set one that the stream has had before. The errors are those of `append`.
         """
         command = Record(token, headers=[("", "fence")])
-        return await self.append(command, match_seq_num=match_seq_num, fencing_token=fencing_token)
+        return await self.append(command, match_seq_num=match_seq_num, fencing_token=fencing_token, epoch=epoch)
+
+    async def acquire_lease(self, holder: str, duration: float, wait: float = 0.0) -> Lease:
+        """Acquires the stream's lease, and renews it in the background. The stream must exist.
+
+        Args:
+            holder: A name for this process, of 1 to 64 bytes.
+            duration: The seconds for which the lease lasts without a renewal, from 1 to 3,600.
+            wait: The seconds to wait if another process holds the lease. `math.inf` waits without a limit.
+
+        Raises:
+            OutcomeUnknown: An attempt may have acquired the lease, which then expires by itself.
+            Error: The code is `lease_held` if another process still holds the lease after `wait`.
+        """
+        if not 1 <= duration <= 3600 or not wait >= 0:
+            raise Error("invalid", "duration must be from 1 to 3,600 seconds, and wait must not be negative")
+        calls = LeaseCalls(self._transports.current(), f"{self._path}/lease", self._headers)
+        return Lease(self.name, calls, await calls.acquire(holder, duration, wait))
+
+    async def describe_lease(self) -> LeaseInfo | None:
+        """Returns the stream's lease, or None if no process holds it."""
+        request = Request("GET", f"{self._path}/lease", self._headers)
+        return await query(self._transports.current(), request, decode_lease)
+
+    async def clear_epoch(self, epoch: int) -> None:
+        """Makes the stream forget its epoch, so that it accepts any or none. It does nothing if the stream has none.
+
+        An attempt with an unknown outcome is not repeated.
+
+        Raises:
+            ConditionFailed: The stream has another epoch than `epoch`. The error's `epoch` is the current one.
+        """
+        check_epoch(epoch)
+        transport = self._transports.current()
+        await transport.shared(FeatureLevel).require()
+        request = Request("POST", f"{self._path}/epoch/clear", self._headers, json.dumps({"epoch": epoch}).encode())
+        await change(transport, request, ignore)
 
     def producer(
-        self, *, match_seq_num: int | None = None, fencing_token: str | None = None, buffer_bytes: int = BUFFER_BYTES
+        self,
+        *,
+        match_seq_num: int | None = None,
+        fencing_token: str | None = None,
+        epoch: int | None = None,
+        buffer_bytes: int = BUFFER_BYTES,
     ) -> Producer:
         """Returns a producer, which batches records.
 
         With `match_seq_num`, the first record must get that number, and no other writer may append in between.
-        `Producer.send` waits while more than `buffer_bytes` are unacknowledged.
+        Each batch has `fencing_token` and `epoch`. `Producer.send` waits while more than `buffer_bytes` are
+        unacknowledged.
         """
         writer = Writer(self._transports.current(), self._address)
         # A batch has the records of many callers.
         writer.context = contextvars.Context()
-        return Producer(self.name, writer, Conditions(match_seq_num, fencing_token), buffer_bytes)
+        return Producer(self.name, writer, Conditions(match_seq_num, fencing_token, epoch), buffer_bytes)
 
     def read(
         self,

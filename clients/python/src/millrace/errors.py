@@ -17,9 +17,11 @@ class Error(Exception):
         message: An explanation for people.
         outcome: `no_effect` if no attempt can have changed anything. Otherwise the error is an `OutcomeUnknown`.
         status: The HTTP status, if there was one.
+        epoch: The stream's epoch, if the code is `epoch_mismatch`.
     """
 
     outcome: Outcome = "no_effect"
+    epoch: int | None = None
 
     def __init__(self, code: str, message: str, status: int | None = None) -> None:
         super().__init__(code, message)
@@ -52,7 +54,7 @@ class OutcomeUnknown(Error):
 
 
 class ConditionFailed(Error):
-    """An append has stored nothing, because its `match_seq_num` or `fencing_token` differs from the stream's."""
+    """An append has stored nothing, because of its `match_seq_num`, `fencing_token` or `epoch`."""
 
     seq_num: int | None = None
     """The stream's next sequence number, if the code is `seq_num_mismatch`."""
@@ -138,13 +140,19 @@ class AttemptError(Exception):
 
     def final(self, outcome: Outcome = "no_effect") -> Error:
         """Returns the error for the application."""
+        error = self._classify(outcome)
+        if self.code == "epoch_mismatch":
+            error.epoch = self.body.get("epoch")
+        return error
+
+    def _classify(self, outcome: Outcome) -> Error:
         if outcome == "unknown":
             return OutcomeUnknown(self.code, self.message, self.status)
         if self.code == "signed_out":
             return SignedOut(self.message)
         if self.code == "records_removed":
             return Error(self.code, f"{self.message}; to continue after them, pass accept_gaps=True", self.status)
-        if self.code not in ("seq_num_mismatch", "fencing_token_mismatch"):
+        if self.code not in ("seq_num_mismatch", "fencing_token_mismatch", "epoch_mismatch"):
             return Error(self.code, self.message, self.status)
         error = ConditionFailed(self.code, self.message, self.status)
         error.seq_num = self.body.get("seq_num_mismatch")

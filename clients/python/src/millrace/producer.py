@@ -10,8 +10,9 @@ import time
 from collections.abc import Generator
 from typing import Any, Self
 
+from ._append.conditions import Conditions
 from ._append.recovery import Recovery
-from ._append.writer import Conditions, Writer
+from ._append.writer import Writer
 from ._exits import SENDING, is_cancellation, is_orderly, running_loop
 from ._retry import logger
 from .errors import Error, OutcomeUnknown

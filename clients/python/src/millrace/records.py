@@ -70,6 +70,8 @@ class Ack:
     """That of the first record."""
     end: int
     """One more than that of the last record."""
+    is_repeat: bool = False
+    """True if an earlier append with the same idempotency key has stored the batch, and this one has stored nothing."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -10,7 +10,7 @@ from .errors import AttemptError, Error, decoding
 from .records import Batch, StreamError, Trimmed, decode_event
 
 _IDLE_TIMEOUT_MIN = 10.0
-"""A timeout ends the subscription, so it is longer than that of a reader."""
+"""A timeout ends a subscription that has started, so it is longer than that of a reader."""
 
 
 class Subscription:

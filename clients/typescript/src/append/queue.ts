@@ -1,15 +1,17 @@
 // The appends of one handle, which run one at a time in the order of the calls.
 
 import { ConditionFailed, isRetryable, MillraceError, OutcomeUnknown } from "../errors.js";
+import { FeatureLevel } from "../level.js";
 import { captureContext, type Context } from "../observation.js";
 import type { Ack } from "../records.js";
 import type { Transport } from "../transport.js";
 import { onAbort } from "../waiting.js";
 import { WriterCache } from "./cache.js";
+import type { BatchOptions } from "./conditions.js";
 import { ABANDONED, TOKEN_CHANGED } from "./entry.js";
 import { Multiplexers } from "./multiplexer.js";
 import { Recovery, waitForAppend } from "./recovery.js";
-import { type Conditions, Writer } from "./writer.js";
+import { Writer } from "./writer.js";
 
 /** The memory for the unfinished appends of all handles. Further calls fail with `queue_full`. */
 const CLIENT_BYTES_MAX = 1 << 30;
@@ -19,17 +21,23 @@ const CALL_OVERHEAD_BYTES = 8 << 10;
 export class AppendContext {
   readonly multiplexers: Multiplexers;
   readonly cache: WriterCache;
+  readonly featureLevel: FeatureLevel;
   freeBytes = CLIENT_BYTES_MAX;
 
   constructor(readonly transport: Transport) {
     this.multiplexers = new Multiplexers(transport);
     this.cache = new WriterCache(transport);
+    this.featureLevel = new FeatureLevel(transport);
+  }
+
+  newWriter(address: string): Writer {
+    return new Writer(this.multiplexers, this.featureLevel, address);
   }
 }
 
 interface Call {
   records: string[];
-  conditions: Conditions;
+  conditions: BatchOptions;
   isTrim: boolean;
   memoryBytes: number;
   signal?: AbortSignal;
@@ -51,7 +59,7 @@ export class AppendQueue {
     private readonly address: string,
   ) {}
 
-  append(records: string[], conditions: Conditions, signal?: AbortSignal, isTrim = false): Promise<Ack> {
+  append(records: string[], conditions: BatchOptions, signal?: AbortSignal, isTrim = false): Promise<Ack> {
     const memoryBytes = records.reduce((sum, record) => sum + record.length, CALL_OVERHEAD_BYTES);
     if (memoryBytes > this.context.freeBytes) {
       const message = "the client has too many unfinished appends; await some before you start more";
@@ -118,7 +126,7 @@ export class AppendQueue {
       const isStale = error instanceof MillraceError && ["stream_not_found", TOKEN_CHANGED].includes(error.code);
       if (!isStale || error.outcome === "unknown") throw error;
     }
-    return this.#appendWith(new Writer(this.context.multiplexers, this.address), call);
+    return this.#appendWith(this.context.newWriter(this.address), call);
   }
 
   async #appendWith(writer: Writer, { records, conditions, isTrim, signal, callerContext }: Call): Promise<Ack> {
@@ -135,8 +143,10 @@ export class AppendQueue {
         throw this.#offerNewAppend(records, conditions);
       }
       if (error instanceof OutcomeUnknown) error.retry = new Recovery(writer, [records], conditions).retry;
+      const isKeyConflict = error instanceof MillraceError && error.code === "idempotency_key_conflict";
+      const isWriterUsable = error instanceof ConditionFailed || isKeyConflict;
       // If a late attempt can still arrive, its batch number must not be used for other records.
-      if (error instanceof ConditionFailed && !writer.effects.mayBeStored) this.context.cache.put(writer);
+      if (isWriterUsable && !writer.effects.mayBeStored) this.context.cache.put(writer);
       throw error;
     } finally {
       // An idle writer must not keep the caller's values alive.
@@ -145,9 +155,9 @@ export class AppendQueue {
   }
 
   /** The caller of a dropped batch already has an error with a retry, which continues with that of this error. */
-  #offerNewAppend(records: string[], conditions: Conditions): OutcomeUnknown {
+  #offerNewAppend(records: string[], conditions: BatchOptions): OutcomeUnknown {
     const error = new OutcomeUnknown("aborted", "the call was aborted");
-    error.retry = new Recovery(new Writer(this.context.multiplexers, this.address), [records], conditions).retry;
+    error.retry = new Recovery(this.context.newWriter(this.address), [records], conditions).retry;
     return error;
   }
 }

@@ -4,7 +4,8 @@ import { AttemptError, MillraceError, OutcomeUnknown } from "../errors.js";
 import type { Ack } from "../records.js";
 import { type CallOptions, signalOf } from "../settings.js";
 import { abortable } from "../waiting.js";
-import type { Conditions, Writer } from "./writer.js";
+import type { BatchOptions } from "./conditions.js";
+import type { Writer } from "./writer.js";
 
 /**
  * Takes over a failed writer, its current batch, and any unsent batches after that one.
@@ -19,7 +20,7 @@ export class Recovery {
   constructor(
     private readonly writer: Writer,
     private readonly batches: string[][],
-    private readonly conditions: Conditions,
+    private readonly conditions: BatchOptions,
   ) {
     // The hook now sees the context of the retry's caller.
     writer.context = undefined;

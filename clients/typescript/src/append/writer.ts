@@ -3,25 +3,23 @@
 import { attemptMsMax, Pace } from "../call.js";
 import { AttemptError, MillraceError } from "../errors.js";
 import type { Headers } from "../http.js";
+import type { FeatureLevel } from "../level.js";
 import { captureContext, type Context, type Observer } from "../observation.js";
 import { type Ack, seqNumOf } from "../records.js";
 import { Retrier } from "../retry.js";
 import type { Settings } from "../settings.js";
 import type { EntryResult } from "../wire.js";
+import type { BatchOptions } from "./conditions.js";
 import { Effects, Entry } from "./entry.js";
 import type { Multiplexers } from "./multiplexer.js";
 
 /** A stream forgets a writer after 15 idle minutes, and then needs a recent tail. */
 const TAIL_AGE_MS_MAX = 600_000;
+/** By default, a stream forgets an idempotency key after five minutes. An attempt may take a while to arrive. */
+const KEY_AGE_MS_MAX = 240_000;
 const TIMEOUT_MS_MAX = 2 ** 32 - 1;
 const LOCATE_GROUPS_COUNT = 256;
-
-export interface Conditions {
-  /** The sequence number that the first record must get. */
-  matchSeqNum?: number;
-  /** The fencing token that the stream must have. */
-  fencingToken?: string;
-}
+const LASTING_REJECTIONS = new Set(["fencing_token_mismatch", "epoch_mismatch", "idempotency_key_conflict"]);
 
 /** Returns the fields of an entry that name its basin, its stream and its encryption key, in JSON. */
 export function encodeAddress(stream: string, headers: Headers): string {
@@ -36,6 +34,8 @@ export class Writer {
   isIdle = false;
   /** True once it has come from the cache. A batch then fails with `TOKEN_CHANGED` instead of changing tokens. */
   isReused = false;
+  /** True once the stream has forgotten this writer during a keyed batch. No other batch may follow that one. */
+  isForgotten = false;
   /** Those of the current batch. While it may be stored, `append` must get only that batch again. */
   effects = new Effects();
   /** The context in which the hook sees the current batch. The default is that of the caller of `append`. */
@@ -48,9 +48,11 @@ export class Writer {
   #knownTail = 0;
   /** A time of the wall clock, because the monotonic one stops while a laptop sleeps. */
   #tailSeenAt = -Infinity;
+  #batchStartedAt = -Infinity;
 
   constructor(
     private readonly multiplexers: Multiplexers,
+    private readonly featureLevel: FeatureLevel,
     readonly address: string,
   ) {
     this.tokenGeneration = multiplexers.transport.tokenGeneration;
@@ -61,10 +63,14 @@ export class Writer {
    *
    * If `signal` is aborted while no attempt can be stored, it fails with `ABANDONED` instead of sending one.
    */
-  async append(records: string[], conditions: Conditions, signal?: AbortSignal): Promise<Ack> {
+  async append(records: string[], conditions: BatchOptions, signal?: AbortSignal): Promise<Ack> {
     const { transport } = this.multiplexers;
+    if (conditions.epoch || conditions.idempotencyKey) await this.featureLevel.require();
     // With a newer tail, a stream that has forgotten this writer would store the batch again.
-    if (Date.now() - this.#tailSeenAt > TAIL_AGE_MS_MAX && !this.effects.mayBeStored) await this.#locate();
+    if (!this.effects.mayBeStored) {
+      this.#batchStartedAt = Date.now();
+      if (this.#batchStartedAt - this.#tailSeenAt > TAIL_AGE_MS_MAX) await this.#locate();
+    }
     const retrier = new Retrier(transport);
     for (;;) {
       const result = await this.#newEntry(records, conditions, signal).run();
@@ -72,13 +78,15 @@ export class Writer {
         this.#batchNum++;
         this.#recordTail(result.tail);
         this.effects = new Effects();
-        return { start: result.start, end: result.end };
+        return { start: result.start, end: result.end, isRepeat: result.isRepeat };
       }
-      const isForgotten = result.code === "outcome_unknown" && !this.effects.mayBeStored;
-      if (!isForgotten || !(await retrier.backOff(result, transport.closed).catch(() => false))) {
+      const isSafeToRepeat = !this.effects.mayBeStored || this.#isProtectedByKey(conditions);
+      const mayRepeat = result.code === "outcome_unknown" && isSafeToRepeat;
+      if (!mayRepeat || !(await retrier.backOff(result, transport.closed).catch(() => false))) {
         throw result.final(isOutcomeUnknown(this.effects, result, conditions));
       }
-      await this.#locate();
+      if (this.effects.mayBeStored) this.isForgotten = true;
+      else await this.#locate();
     }
   }
 
@@ -87,6 +95,11 @@ export class Writer {
     this.isReused = false;
     this.#streamId = undefined;
     this.#tailSeenAt = -Infinity;
+  }
+
+  /** Returns true while the stream would recognize the current batch by its key alone. */
+  #isProtectedByKey({ idempotencyKey }: BatchOptions): boolean {
+    return idempotencyKey !== undefined && Date.now() - this.#batchStartedAt < KEY_AGE_MS_MAX;
   }
 
   #recordTail(tail: number): void {
@@ -110,12 +123,15 @@ export class Writer {
     this.#recordTail(result.tail);
   }
 
-  #newEntry(records: string[], conditions: Conditions, signal?: AbortSignal): Entry<Ack & { tail: number }> {
+  #newEntry(records: string[], conditions: BatchOptions, signal?: AbortSignal): Entry<Ack & { tail: number }> {
+    const hasOnlyKey = this.isForgotten && this.#isProtectedByKey(conditions);
     const fields = JSON.stringify({
       stream_id: this.#streamId,
-      writer: { id: this.#id, batch_num: this.#batchNum, known_tail: this.#knownTail },
+      writer: hasOnlyKey ? undefined : { id: this.#id, batch_num: this.#batchNum, known_tail: this.#knownTail },
       match_seq_num: conditions.matchSeqNum,
       fencing_token: conditions.fencingToken,
+      epoch: conditions.epoch || undefined,
+      idempotency_key: conditions.idempotencyKey,
       timeout_ms: timeoutMsOf(this.multiplexers.transport.settings),
     });
     const json = `${this.address},"append":{"records":[${records.join(",")}],${fields.slice(1)}`;
@@ -148,14 +164,15 @@ function timeoutMsOf({ silenceTimeMs, retryTimeMs }: Settings): number {
 }
 
 /** Covers all attempts of a batch, given the last error. */
-function isOutcomeUnknown(effects: Effects, error: AttemptError, { matchSeqNum = 0 }: Conditions): boolean {
-  // The server recognizes a stored batch before it checks conditions, and neither of these can hold again.
-  const isExcluded = error.code === "fencing_token_mismatch" || (error.body.seq_num_mismatch ?? 0) > matchSeqNum;
+function isOutcomeUnknown(effects: Effects, error: AttemptError, { matchSeqNum = 0 }: BatchOptions): boolean {
+  // The server recognizes a stored batch before it checks conditions, and none of these can hold again.
+  const isExcluded = LASTING_REJECTIONS.has(error.code) || (error.body.seq_num_mismatch ?? 0) > matchSeqNum;
   return effects.hasUnansweredAttempt || (effects.mayBeStored && !isExcluded);
 }
 
 function decodeAck({ ack }: EntryResult): Ack & { tail: number } {
-  return { start: seqNumOf(ack.start), end: seqNumOf(ack.end), tail: seqNumOf(ack.tail) };
+  const isRepeat = ack.is_repeat === true;
+  return { start: seqNumOf(ack.start), end: seqNumOf(ack.end), isRepeat, tail: seqNumOf(ack.tail) };
 }
 
 function decodeLocation({ location }: EntryResult): { streamId: string; group: number; tail: number } {

@@ -11,9 +11,10 @@ from .._transport import Transport
 from ..errors import ConditionFailed, Error, OutcomeUnknown, is_retryable
 from ..records import Ack
 from .cache import WriterCache
+from .conditions import Conditions
 from .entry import ABANDONED, TOKEN_CHANGED
 from .recovery import Recovery
-from .writer import Address, Conditions, Writer
+from .writer import Address, Writer
 
 _CLIENT_BYTES_MAX = 1 << 30
 """The memory for the unfinished appends of all handles. Further calls fail with `queue_full`."""
@@ -124,7 +125,10 @@ class AppendQueue:
             error.retry = Recovery(writer, [call.records], call.conditions).retry
             raise
         except Error as error:
-            is_writer_usable = isinstance(error, ConditionFailed) or error.code == ABANDONED
+            is_writer_usable = isinstance(error, ConditionFailed) or error.code in (
+                ABANDONED,
+                "idempotency_key_conflict",
+            )
             # If a late attempt can still arrive, its batch number must not be used for other records.
             if is_writer_usable and not writer.effects.may_be_stored:
                 self._cache.put(writer)

@@ -6,7 +6,8 @@ from collections.abc import Iterable, Sequence
 
 from ..errors import Error, OutcomeUnknown
 from ..records import Ack
-from .writer import Conditions, Writer
+from .conditions import Conditions
+from .writer import Writer
 
 
 class Recovery:

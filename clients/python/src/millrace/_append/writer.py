@@ -9,20 +9,24 @@ import secrets
 import time
 import zlib
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple, NewType
+from typing import Any, NewType
 
 from .._call import Pace, attempt_time_max
+from .._feature_level import FeatureLevel
 from .._observation import Observer
 from .._retry import Retrier, logger
 from .._settings import Settings
 from .._transport import Transport
 from ..errors import AttemptError, Error, Outcome
 from ..records import Ack
+from .conditions import Conditions
 from .entry import Effects, Entry, Operation
 from .multiplexer import Multiplexers
 
 _TAIL_AGE_MAX = 600.0
 """A stream forgets a writer after 15 idle minutes, and then needs a recent tail."""
+_KEY_AGE_MAX = 240.0
+"""By default, a stream forgets an idempotency key after five minutes. An attempt may take a while to arrive."""
 _TIMEOUT_MS_MAX = (1 << 32) - 1
 _LOCATE_GROUPS_COUNT = 256
 _TRACEPARENT_LENGTH_MAX = 256
@@ -39,15 +43,6 @@ def encode_address(stream: str, headers: Mapping[str, str]) -> Address:
     return Address(fields.encode())
 
 
-class Conditions(NamedTuple):
-    match_seq_num: int | None = None
-    fencing_token: str | None = None
-
-    def after(self, ack: Ack) -> "Conditions":
-        """Returns the conditions of a producer's next batch."""
-        return self if self.match_seq_num is None else Conditions(ack.end, self.fencing_token)
-
-
 class Writer:
     """Appends to the stream that has the name at first. The caller starts a batch when the previous one has ended."""
 
@@ -59,6 +54,8 @@ class Writer:
         """True while any handle may take this writer."""
         self.is_reused = False
         """True once it has come from the cache. A batch then fails with `TOKEN_CHANGED` instead of changing tokens."""
+        self.is_forgotten = False
+        """True once the stream has forgotten this writer during a keyed batch. No other batch may follow that one."""
         self.effects = Effects()
         """Those of the current batch. While it may be stored, `append` must get only that batch again."""
         self.context: contextvars.Context | None = None
@@ -70,6 +67,7 @@ class Writer:
         self._stream_id = 0
         self._known_tail = 0
         self._tail_seen_at = -math.inf
+        self._batch_started_at = -math.inf
 
     async def append(
         self, records: Sequence[bytes], conditions: Conditions, caller: asyncio.Future[Ack] | None = None
@@ -78,17 +76,24 @@ class Writer:
 
         If `caller` is cancelled while no attempt can be stored, it fails with `ABANDONED` instead of sending one.
         """
+        if conditions.needs_feature_level:
+            await self.transport.shared(FeatureLevel).require()
         # With a newer tail, a stream that has forgotten this writer would store the batch again.
-        if time.monotonic() - self._tail_seen_at > _TAIL_AGE_MAX and not self.effects.may_be_stored:
-            await self._locate()
+        if not self.effects.may_be_stored:
+            self._batch_started_at = time.monotonic()
+            if self._batch_started_at - self._tail_seen_at > _TAIL_AGE_MAX:
+                await self._locate()
         retrier = None
         while isinstance(result := await self._entry(records, conditions, caller).run(), AttemptError):
             retrier = retrier or Retrier(self.transport, self.transport.settings.retry_time)
-            is_forgotten = result.code == "outcome_unknown" and not self.effects.may_be_stored
-            if not is_forgotten or (delay := retrier.back_off(result)) is None:
+            is_repeatable = not self.effects.may_be_stored or self._is_protected_by_key(conditions)
+            if result.code != "outcome_unknown" or not is_repeatable or (delay := retrier.back_off(result)) is None:
                 raise result.final(_outcome(self.effects, result, conditions)) from result.__cause__
             await asyncio.sleep(delay)
-            await self._locate()
+            if self.effects.may_be_stored:
+                self.is_forgotten = True
+            else:
+                await self._locate()
         ack, self._known_tail = result
         self._tail_seen_at = time.monotonic()
         self._batch_num += 1
@@ -100,6 +105,10 @@ class Writer:
         self.is_reused = False
         self._stream_id = 0
         self._tail_seen_at = -math.inf
+
+    def _is_protected_by_key(self, conditions: Conditions) -> bool:
+        """Returns true while the stream would recognize the current batch by its key alone."""
+        return bool(conditions.idempotency_key) and time.monotonic() - self._batch_started_at < _KEY_AGE_MAX
 
     async def _locate(self) -> None:
         # A later locate would erase what the appends have shown about the storage class.
@@ -119,13 +128,11 @@ class Writer:
     def _entry(
         self, records: Sequence[bytes], conditions: Conditions, caller: asyncio.Future[Ack] | None
     ) -> Entry[tuple[Ack, int]]:
-        writer = b'{"id":"%d","batch_num":%d,"known_tail":%d}' % (self._id, self._batch_num, self._known_tail)
-        timeout_ms = _timeout_ms(self.transport.settings)
-        fields = b'"stream_id":"%d","writer":%s,"timeout_ms":%d' % (self._stream_id, writer, timeout_ms)
-        if conditions.match_seq_num is not None:
-            fields += b',"match_seq_num":' + json.dumps(conditions.match_seq_num).encode()
-        if conditions.fencing_token is not None:
-            fields += b',"fencing_token":' + json.dumps(conditions.fencing_token).encode()
+        fields = b'"stream_id":"%d","timeout_ms":%d' % (self._stream_id, _timeout_ms(self.transport.settings))
+        if not (self.is_forgotten and self._is_protected_by_key(conditions)):
+            writer = b'{"id":"%d","batch_num":%d,"known_tail":%d}' % (self._id, self._batch_num, self._known_tail)
+            fields += b',"writer":' + writer
+        fields += conditions.encode()
         if (hook := self.transport.settings.traceparent) is not None:
             fields += _traceparent_field(hook, self.context)
         encoded = b'%s,"append":{%s,"records":[%s]}' % (self.address, fields, b",".join(records))
@@ -175,14 +182,15 @@ def _outcome(effects: Effects, error: AttemptError, conditions: Conditions) -> O
         return "no_effect"
     if effects.has_unanswered_attempt:
         return "unknown"
-    # The server recognizes a stored batch before it checks conditions, and neither of these can hold again.
+    # The server recognizes a stored batch before it checks conditions, and none of these can hold again.
     has_passed = error.code == "seq_num_mismatch" and error.body["seq_num_mismatch"] > (conditions.match_seq_num or 0)
-    return "no_effect" if has_passed or error.code == "fencing_token_mismatch" else "unknown"
+    is_excluded = error.code in ("fencing_token_mismatch", "epoch_mismatch", "idempotency_key_conflict")
+    return "no_effect" if has_passed or is_excluded else "unknown"
 
 
 def _decode_ack(line: Any) -> tuple[Ack, int]:
     ack = line["ack"]
-    return Ack(ack["start"]["seq_num"], ack["end"]["seq_num"]), int(ack["tail"]["seq_num"])
+    return Ack(ack["start"]["seq_num"], ack["end"]["seq_num"], ack.get("is_repeat", False)), int(ack["tail"]["seq_num"])
 
 
 def _decode_location(line: Any) -> tuple[int, int]:
