@@ -28,7 +28,9 @@ type scriptedServer struct {
 	clusterID, leader string
 	workerHint        *millracepb.WorkerHint
 	options           []grpc.ServerOption
-	locates           atomic.Uint64
+	leases            scriptedLeases
+	featureLevel      atomic.Uint32
+	locates, pings    atomic.Uint64
 	// These count only AppendMany.
 	sharedCalls, messages atomic.Int64
 	// Each append takes a value from it, unless it is nil.
@@ -60,7 +62,8 @@ var (
 )
 
 func (s *scriptedServer) Ping(context.Context, *millracepb.PingRequest) (*millracepb.PingResponse, error) {
-	return &millracepb.PingResponse{ClusterId: s.clusterID}, nil
+	s.pings.Add(1)
+	return &millracepb.PingResponse{ClusterId: s.clusterID, FeatureLevel: s.featureLevel.Load()}, nil
 }
 
 // Locate returns a higher tail each time.
@@ -184,6 +187,7 @@ func (s *scriptedServer) start(t *testing.T) (address string) {
 	server := grpc.NewServer(s.options...)
 	millracepb.RegisterRecordServiceServer(server, s)
 	millracepb.RegisterSubscriptionServiceServer(server, s)
+	millracepb.RegisterLeaseServiceServer(server, &s.leases)
 	go server.Serve(listener)
 	t.Cleanup(server.Stop)
 	return listener.Addr().String()
@@ -228,6 +232,7 @@ func TestOutcomeCoversAllAttempts(t *testing.T) {
 		"refused twice":                    {[]error{busy, denied}, ErrNoEffect},
 		"refused after a lost response":    {[]error{lostResponse, denied}, ErrOutcomeUnknown},
 		"fenced after a lost response":     {[]error{lostResponse, fenced}, ErrNoEffect},
+		"old epoch after a lost response":  {[]error{lostResponse, refusal(ErrEpochMismatch, true, false)}, ErrNoEffect},
 		"forgotten after a lost response":  {[]error{lostResponse, forgottenWriter}, ErrOutcomeUnknown},
 		"forgotten after a server's retry": {[]error{refusal(errWriterForgotten, false, false)}, ErrOutcomeUnknown},
 		"forgotten at the first attempt":   {[]error{forgottenWriter}, nil},

@@ -5,11 +5,12 @@
 //
 //   - [Stream.Append] appends one batch and waits. A [Producer] batches and pipelines records. Both retry after a
 //     timeout or failover, and the server stores each record once. Concurrent appends share requests.
+//   - [Stream.AppendOnce] stores a batch once for each idempotency key, whichever process sends it.
 //   - [Stream.Read] reads or follows one stream, and resumes after a failure.
 //   - [Client.Run] calls a handler for the records of a named consumer, and retries the streams that fail.
 //     [Client.Consume] delivers them event by event instead.
 //   - [Client.Subscribe] follows all streams under a prefix from now on.
-//   - [Stream.AcquireLease] elects one writer.
+//   - [Stream.AcquireLease] elects one writer. With [Conditions.Epoch], one lease guards many streams.
 //   - [Client.Streams], [Stream.Configure], [Stream.Delete], [Client.IssueToken] and others manage resources.
 //   - [Client.Conn] connects the generated clients in package millracepb, which cover the rest of the API.
 //

@@ -181,6 +181,36 @@ func ExampleStream_AcquireLease() {
 	// true true
 }
 
+func ExampleStream_AppendOnceIf() {
+	election := client.Stream(basin, "writer")
+	account := client.Stream(basin, "accounts/ada")
+	check(errors.Join(election.Ensure(ctx), account.Ensure(ctx)))
+	order := millrace.Record{Body: []byte("buy 3")}
+
+	first, err := election.AcquireLease(ctx, millrace.LeaseOptions{Holder: "writer-1", Duration: time.Minute})
+	check(err)
+	asFirst := millrace.Conditions{Epoch: first.Generation()}
+	_, err = account.AppendOnceIf(ctx, "order-1", asFirst, order)
+	check(errors.Join(err, first.Release(ctx)))
+
+	// The standby does not know whether the first order is stored, so it repeats that.
+	second, err := election.AcquireLease(ctx, millrace.LeaseOptions{Holder: "writer-2", Duration: time.Minute})
+	check(err)
+	defer second.Release(ctx)
+	for _, key := range []string{"order-1", "order-2"} {
+		ack, err := account.AppendOnceIf(ctx, key, millrace.Conditions{Epoch: second.Generation()}, order)
+		check(err)
+		fmt.Println(key, ack.Start.SeqNum, ack.IsRepeat)
+	}
+
+	_, err = account.AppendOnceIf(ctx, "order-3", asFirst, order)
+	fmt.Println(errors.Is(err, millrace.ErrEpochMismatch))
+	// Output:
+	// order-1 0 true
+	// order-2 1 false
+	// true
+}
+
 func ExampleClient_Conn() {
 	check(client.Stream(basin, "jobs/1").Ensure(ctx))
 	streams := millracepb.NewStreamServiceClient(client.Conn())

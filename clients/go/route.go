@@ -54,7 +54,7 @@ func (r *route) Invoke(ctx context.Context, method string, request, response any
 
 // repeat makes a call that is not idempotent, but whose caller handles the error that a second execution causes.
 func (r *route) repeat(ctx context.Context, method string, request, response any) error {
-	retries := r.client.newRetrier(attemptTimeoutMin)
+	retries := r.client.newRetrier(baseTimeout(method, request))
 	return r.callAs(ctx, descriptorpb.MethodOptions_IDEMPOTENT, retries, method, request, response)
 }
 

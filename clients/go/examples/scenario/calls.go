@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"log"
-	"strconv"
 	"strings"
 	"sync"
 
@@ -27,6 +26,16 @@ type call struct {
 	// It is held while the call or its retry runs.
 	mutex   sync.Mutex
 	failure *millrace.Error
+}
+
+// A result describes the last record of a successful call.
+type result struct {
+	seqNum   uint64
+	isRepeat bool
+}
+
+func newResult(ack millrace.Ack, err error) (result, error) {
+	return result{seqNum: ack.End.SeqNum - 1, isRepeat: ack.IsRepeat}, err
 }
 
 // A dispatcher runs the commands of the mode `calls`.
@@ -56,8 +65,10 @@ func (d *dispatcher) dispatch(ctx context.Context, verb, id string, arguments []
 	case "append":
 		d.startAppend(ctx, id, arguments)
 	case "produce":
-		d.start(ctx, id, func(ctx context.Context) (uint64, error) {
-			return produceAll(ctx, d.client.Stream(*basin, arguments[0]), strings.Split(arguments[1], ","))
+		conditions := parseConditions(parseOptions(arguments[2:]))
+		d.start(ctx, id, func(ctx context.Context) (result, error) {
+			seqNum, err := produceAll(ctx, d.client.Stream(*basin, arguments[0]), conditions, strings.Split(arguments[1], ","))
+			return result{seqNum: seqNum}, err
 		})
 	case "cancel":
 		d.calls[id].cancel()
@@ -68,12 +79,25 @@ func (d *dispatcher) dispatch(ctx context.Context, verb, id string, arguments []
 	}
 }
 
-func (d *dispatcher) startAppend(ctx context.Context, id string, arguments []string) {
+func parseOptions(words []string) map[string]string {
 	options := map[string]string{}
-	for _, option := range arguments[2:] {
+	for _, option := range words {
 		name, value, _ := strings.Cut(option, "=")
 		options[name] = value
 	}
+	return options
+}
+
+func parseConditions(options map[string]string) millrace.Conditions {
+	conditions := millrace.Conditions{Epoch: parseNumber(cmp.Or(options["epoch"], "0"))}
+	if seqNum, ok := options["match"]; ok {
+		conditions.MatchSeqNum = new(parseNumber(seqNum))
+	}
+	return conditions
+}
+
+func (d *dispatcher) startAppend(ctx context.Context, id string, arguments []string) {
+	options := parseOptions(arguments[2:])
 	handle := d.client.Stream(cmp.Or(options["basin"], *basin), arguments[0]).WithEncryptionKey(options["key"])
 	if key := [4]string{options["basin"], arguments[0], options["key"], options["token"]}; options["handle"] != "new" {
 		if d.handles[key] == nil {
@@ -81,20 +105,20 @@ func (d *dispatcher) startAppend(ctx context.Context, id string, arguments []str
 		}
 		handle = d.handles[key]
 	}
-	var conditions millrace.Conditions
-	if seqNum, err := strconv.ParseUint(options["match"], 10, 64); err == nil {
-		conditions.MatchSeqNum = &seqNum
-	}
+	conditions := parseConditions(options)
 	if token, ok := options["token"]; ok {
 		ctx = context.WithValue(ctx, tokenKey{}, token)
 	}
-	d.start(ctx, id, func(ctx context.Context) (uint64, error) {
-		ack, err := handle.AppendIf(ctx, conditions, millrace.Record{Body: []byte(arguments[1])})
-		return ack.Start.SeqNum, err
+	d.start(ctx, id, func(ctx context.Context) (result, error) {
+		record := millrace.Record{Body: []byte(arguments[1])}
+		if key, ok := options["once"]; ok {
+			return newResult(handle.AppendOnceIf(ctx, key, conditions, record))
+		}
+		return newResult(handle.AppendIf(ctx, conditions, record))
 	})
 }
 
-func (d *dispatcher) start(ctx context.Context, id string, action func(context.Context) (uint64, error)) {
+func (d *dispatcher) start(ctx context.Context, id string, action func(context.Context) (result, error)) {
 	ctx = context.WithValue(ctx, callKey{}, id)
 	c := &call{id: id, ctx: ctx}
 	ctx, c.cancel = context.WithCancel(ctx)
@@ -113,24 +137,30 @@ func (c *call) retry() {
 		fmt.Println("failed", c.id, "no_effect no_retry")
 		return
 	}
-	ack, err := c.failure.Retry(c.ctx)
-	c.report(ack.End.SeqNum-1, err)
+	c.report(newResult(c.failure.Retry(c.ctx)))
 }
 
-func (c *call) report(seqNum uint64, err error) {
+func (c *call) report(stored result, err error) {
 	switch {
+	case stored.isRepeat:
+		fmt.Println("ack", c.id, stored.seqNum, "repeat")
 	case !errors.As(err, &c.failure):
-		fmt.Println("ack", c.id, seqNum)
+		fmt.Println("ack", c.id, stored.seqNum)
 	case errors.Is(err, context.Canceled):
 		fmt.Println("cancelled", c.id)
+	case c.failure.Code == millrace.ErrEpochMismatch:
+		fmt.Println("failed", c.id, outcome(c.failure), string(c.failure.Code), c.failure.Detail.GetEpoch())
 	default:
+		log.Print(err)
 		fmt.Println("failed", c.id, outcome(c.failure), string(c.failure.Code))
 	}
 }
 
 // produceAll returns the sequence number of the last record.
-func produceAll(ctx context.Context, handle *millrace.Stream, bodies []string) (uint64, error) {
-	producer, err := handle.NewProducer(ctx, millrace.ProducerOptions{})
+func produceAll(
+	ctx context.Context, handle *millrace.Stream, conditions millrace.Conditions, bodies []string,
+) (uint64, error) {
+	producer, err := handle.NewProducer(ctx, millrace.ProducerOptions{Conditions: conditions})
 	if err != nil {
 		return 0, err
 	}

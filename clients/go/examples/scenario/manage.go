@@ -41,9 +41,23 @@ var basinConfig = millrace.BasinConfig{
 
 // manage runs one command for each line. docs/contributors/client-rules.md lists the commands.
 func manage(ctx context.Context, client *millrace.Client) error {
+	var lease *millrace.Lease
 	for lines := inputLines(); lines.Scan(); {
-		words := strings.Split(lines.Text(), " ")
-		output, err := runQuery(ctx, client, words[0], words[1], words[2:])
+		var output []any
+		var err error
+		switch words := strings.Split(lines.Text(), " "); words[0] {
+		case "acquire":
+			options := millrace.LeaseOptions{Holder: words[2], Duration: parseMs(words[3]), Wait: parseMs(words[4])}
+			if lease, err = client.Stream(*basin, words[1]).AcquireLease(ctx, options); err == nil {
+				output = []any{lease.Generation(), lease.Token()}
+			}
+		case "release":
+			err = lease.Release(ctx)
+		case "await-loss":
+			<-lease.Context().Done()
+		default:
+			output, err = runQuery(ctx, client, words[0], words[1], words[2:])
+		}
 		var failure *millrace.Error
 		if errors.As(err, &failure) {
 			fmt.Println("failed", outcome(failure), string(failure.Code))
@@ -55,6 +69,8 @@ func manage(ctx context.Context, client *millrace.Client) error {
 	}
 	return nil
 }
+
+func parseMs(text string) time.Duration { return time.Duration(parseNumber(text)) * time.Millisecond }
 
 // runQuery runs a command that has output, and passes any other to runChange.
 func runQuery(ctx context.Context, client *millrace.Client, verb, name string, rest []string) ([]any, error) {
@@ -120,6 +136,8 @@ func runChange(ctx context.Context, client *millrace.Client, verb, name string, 
 			millrace.FieldRetentionBytes, millrace.FieldTimestamping, millrace.FieldCompaction)
 	case "trim":
 		_, err = handle.Trim(ctx, parseNumber(rest[0]))
+	case "clear-epoch":
+		err = handle.ClearEpoch(ctx, parseNumber(rest[0]))
 	case "copy":
 		err = copyRecords(ctx, handle, client.Stream(*basin, rest[0]))
 	case "delete":
