@@ -5,6 +5,7 @@ The marker `rule` names the row of docs/contributors/client-rules.md that a test
 
 import contextlib
 import math
+import re
 import signal
 import time
 
@@ -328,6 +329,13 @@ def test_go_unit_tests_and_examples(server, options):
     command = ["go", "test", "-v", "-count=1", "-vet=off", *options, "./..."]
     output = run(*command, cwd=ROOT / "clients/go", environment=environment)
     assert "--- PASS: ExampleProducer" in output
+
+
+def test_first_example_of_the_go_readme_works_on_a_new_server(server, tmp_path):
+    client = ROOT / "clients/go"
+    example = re.search(r"```go\n(.*?)```", (client / "README.md").read_text(), re.S)[1]
+    (tmp_path / "main.go").write_text(example.replace("http://127.0.0.1:8080", server.target))
+    assert run("go", "run", tmp_path / "main.go", cwd=client, environment=GO_ENVIRONMENT).splitlines() == ["0 hi"]
 
 
 def test_rust_quick_start(server):

@@ -12,7 +12,8 @@ import pytest
 from grpc import StatusCode
 
 from harness.clients.client_workload import stored_bodies
-from harness.clients.official_clients import HTTP_LANGUAGES, PATIENT, Scenario
+from harness.clients.management_commands import Manager
+from harness.clients.official_clients import HTTP_LANGUAGES, PATIENT
 from harness.faults.client_proxies import Relay, lost_response, proxy_error, refusal, scripted_proxy
 from harness.protocols import raw_http
 from harness.protocols.raw_subscription import create_consumer, lag, seek
@@ -60,16 +61,7 @@ def connect(program):
     """A function that starts a client of a basin. It returns a function that runs a command, and returns its output."""
 
     def connect(basin, *flags, endpoint=None):
-        client = Scenario(program, "manage", endpoint or basin.target, "--basin", basin.name, *PATIENT, *flags)
-        stack.enter_context(client)
-
-        def run(command):
-            count = len(client.lines)
-            client.send(command)
-            client.wait_for_lines(count + 1)
-            return " ".join(client.lines[count])
-
-        return run
+        return stack.enter_context(Manager(program, endpoint or basin.target, basin, *PATIENT, *flags)).run
 
     with contextlib.ExitStack() as stack:
         yield connect
@@ -226,6 +218,7 @@ def test_trim_locates_its_stream_once_and_without_the_cache(connect_through, bas
 
 
 @pytest.mark.rule("Changes by name")
+@pytest.mark.rule("Other changes")
 def test_change_is_repeated_only_while_it_had_no_effect(connect_through, basin):
     commands = {
         "DeleteStream": "delete s",
@@ -234,6 +227,7 @@ def test_change_is_repeated_only_while_it_had_no_effect(connect_through, basin):
         "ReconfigureStream": "configure s",
         "IssueAccessToken": "issue t p/ 4000000000000",
         "RevokeAccessToken": "revoke t",
+        "ClearEpoch": "clear-epoch s 1",
     }
     steps = [refusal("hot_server", retryable=True), proxy_error(StatusCode.UNAVAILABLE)]
     proxy, run = connect_through(**dict.fromkeys(commands, steps))

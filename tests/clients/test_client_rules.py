@@ -149,14 +149,6 @@ def test_delay_grows_if_sessions_fail_as_soon_as_they_start(start, scripted, bas
     assert calls[10].time - calls[5].time >= 5 * 0.05
 
 
-@grpc_clients
-@pytest.mark.rule("Other changes")
-def test_lease_request_is_repeated_only_while_it_had_no_effect(start, scripted):
-    proxy = scripted(AcquireLease=[refusal("hot_server", retryable=True), lost_response])
-    assert start("lease", proxy.target).error()[0] == "unknown"
-    assert len(proxy.calls_of("AcquireLease")) == 2
-
-
 @pytest.mark.rule("Outcome")
 @pytest.mark.parametrize(
     ("first_step", "code", "outcome"),

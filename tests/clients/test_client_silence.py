@@ -14,6 +14,7 @@ import time
 import pytest
 
 from harness.clients.client_workload import Workload, stored_bodies, wait_for_progress
+from harness.clients.management_commands import Manager
 from harness.clients.official_clients import ANY_STREAM, GRPC_LANGUAGES, Scenario, one_group_cluster
 from harness.faults.client_proxies import Relay, ScriptedHttpProxy, refusal, scripted_proxy
 from harness.protocols.raw_subscription import create_consumer, lag
@@ -83,6 +84,29 @@ def test_client_leaves_an_unreachable_node_before_its_timeout(stack, program, la
         wait_for_body(client, "third")
         assert client.finish() == 0 and stored_bodies(stream) == ["first", "second", "third"]
         return has_logged(client, language, SILENT) and "did not respond" not in "".join(client.log)
+
+    assert any(leaves_early() for _ in range(5))
+
+
+@pytest.mark.standalone
+@pytest.mark.rule("Silent nodes")
+@pytest.mark.parametrize(
+    "command", full_except_first(["ensure new", "read s 0", "seek c earliest", "acquire s b 60000 0", "release"])
+)
+def test_other_calls_leave_an_unreachable_node_before_their_timeouts(stack, program, language, account, command):
+    def leaves_early():
+        relays = [stack.enter_context(Relay(account.target)) for _ in range(2)]
+        basin = account.create_basin()
+        basin.create_stream(name="s").append("record")
+        basin.create_stream(name="leased")
+        create_consumer(basin, "c")
+        client = stack.enter_context(Manager(program, endpoints(relays), basin, *IMPATIENT))
+        assert client.run("acquire leased a 600000 0").startswith("ok")
+        with relays[0].stalled():
+            assert client.run(command).startswith("ok")
+        assert client.finish() == 0
+        # The other clients hedge these requests, and so never wait for a timeout.
+        return language not in GRPC_LANGUAGES or SILENT in "".join(client.log)
 
     assert any(leaves_early() for _ in range(5))
 
@@ -217,7 +241,7 @@ def test_rejection_of_a_repeat_has_an_unknown_outcome(stack, program, language, 
 @pytest.mark.standalone
 @pytest.mark.rule("False suspicions")
 def test_other_calls_on_the_connection_continue_when_a_reader_leaves(stack, program, relays, account):
-    """The others are an unnamed subscription and a waiting request for a lease. Neither could be repeated."""
+    """The unnamed subscription could not be repeated. The wait for a lease moves like the reader."""
     stream = account.create_basin().create_stream()
     token = stream.send("POST", "/lease", {"holder": "test", "duration_ms": 600_000}).json()["token"]
     client = start(stack, program, "mixed", relays, stream)

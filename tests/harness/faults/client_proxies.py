@@ -31,6 +31,10 @@ HTTP_CALLS = {
     "GET subscription": "Subscribe",
     "POST access-tokens": "IssueAccessToken",
     "POST seek": "SeekConsumer",
+    "POST lease": "AcquireLease",
+    "DELETE lease": "ReleaseLease",
+    "POST clear": "ClearEpoch",
+    "GET health": "Ping",
 }
 # The same for a path that ends with a name, by the segment before that.
 HTTP_CALLS_BY_NAME = {
@@ -341,7 +345,7 @@ class _HttpCall(http.server.BaseHTTPRequestHandler):
                     self._send(response)
             self._send(b"")
 
-    do_GET = do_PATCH = do_DELETE = do_POST
+    do_GET = do_PUT = do_PATCH = do_DELETE = do_POST
 
     def _refuse_entries(self, result):
         self._head = (200, {"content-type": "application/x-ndjson"})
@@ -352,7 +356,7 @@ class _HttpCall(http.server.BaseHTTPRequestHandler):
         with contextlib.closing(http.client.HTTPConnection(*self.server.proxy.upstream)) as connection:
             connection.request(self.command, self.path, body, headers | {"accept-encoding": "identity"})
             response = connection.getresponse()
-            names = ("content-type", "millrace-stream-id", "retry-after-ms")
+            names = ("content-type", "millrace-feature-level", "millrace-stream-id", "retry-after-ms")
             self._head = (response.status, {name: value for name, value in response.getheaders() if name in names})
             if response.headers.get_content_type() != "text/event-stream":
                 yield response.read()
