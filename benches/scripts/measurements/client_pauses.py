@@ -1,6 +1,9 @@
 """Measures the longest pause of each client when the leader of three nodes is killed, and when it is frozen.
 
 The clients have their default settings, and send 50 records per second. CLIENT_LANGUAGES=rust,go selects clients.
+
+With --takeover, it instead measures the time until a standby has a lease of 2 s. The holder is killed at the moment of
+the fault, and the standby is waiting at the failing leader.
 """
 
 import contextlib
@@ -10,22 +13,28 @@ import signal
 import subprocess
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
+from harness.clients.management_commands import Manager
 from harness.clients.official_clients import ANY_STREAM, LANGUAGES, Scenario, build_scenario, one_group_cluster
 from harness.protocols.raw_subscription import create_consumer
-from harness.servers.millrace_cluster import RetryingBasin
-from harness.servers.millrace_process import binary, wait_until
-from measurements.common import Parser, median, new_folder, prepare_rust_client, prepare_server, print_table
+from harness.servers.millrace_cluster import Cluster, RetryingBasin
+from harness.servers.millrace_process import Millrace, binary, wait_until
+from measurements.common import Parser, median, new_folder, prepare_rust_client, prepare_server, print_table, quantity
 
 FAULTS = {"killed": signal.SIGKILL, "frozen": signal.SIGSTOP}
 # The mode of the clients' `scenario` program for each role.
 MODES = {"append": "append", "producer": "produce", "reader": "read", "consumer": "subscribe"}
 NAMES = {"rust": "Rust", "go": "Go", "python": "Python", "typescript": "TypeScript"}
 SEND_INTERVAL_SECONDS = 0.02
+LEASE_MS = 2000
 
 
 def main(arguments):
-    settings = Parser("client-pauses", __doc__, parts=FAULTS, is_scalable=False).parse(arguments)
+    parser = Parser("client-pauses", __doc__, parts=FAULTS, is_scalable=False)
+    parser.add_argument("--takeover", action="store_true", help="measure the takeover of a lease instead")
+    settings = parser.parse(arguments)
+    measure, report = (takeover_seconds, print_takeovers) if settings.takeover else (pauses_seconds, print_pauses)
     prepare_server()
     if "rust" in LANGUAGES:
         prepare_rust_client()
@@ -35,9 +44,18 @@ def main(arguments):
             basin = RetryingBasin.create(cluster.nodes[0].target)
             for fault in settings.only:
                 leaders = itertools.islice(itertools.cycle(cluster.nodes), settings.repeat)
-                runs = [pauses_seconds(cluster, programs, basin, leader, FAULTS[fault]) for leader in leaders]
-                print_table([f"The leader is {fault}", *map(str.title, MODES)], rows(runs))
-                print(f"The worst single pause was {max(max(run.values()) for run in runs):.1f} s.\n")
+                report(fault, [measure(cluster, programs, basin, leader, FAULTS[fault]) for leader in leaders])
+
+
+def print_pauses(fault: str, runs: list[dict[tuple[str, str], float]]) -> None:
+    print_table([f"The leader is {fault}", *map(str.title, MODES)], rows(runs))
+    print(f"The worst single pause was {max(max(run.values()) for run in runs):.1f} s.\n")
+
+
+def print_takeovers(fault: str, runs: list[dict[str, float]]) -> None:
+    times = {NAMES[language]: [run[language] for run in runs] for language in LANGUAGES}
+    cells = [[name, median(seconds, "s"), quantity(max(seconds), "s")] for name, seconds in times.items()]
+    print_table([f"The leader is {fault}", "Takeover", "Worst"], cells)
 
 
 def rows(runs):
@@ -137,3 +155,38 @@ def pauses_seconds(cluster, programs, basin, leader, signal_number):
     leader.spawn()
     cluster.wait()
     return {key: max(intervals(client.times[first:])) for key, client in clients.items()}
+
+
+def takeover_seconds(
+    cluster: Cluster, programs: dict[str, list[object]], basin: RetryingBasin, leader: Millrace, signal_number: int
+) -> dict[str, float]:
+    """Kills the holders of leases, and sends a signal to `leader`. Returns the time of each language's takeover."""
+    cluster.move_leader(ANY_STREAM, leader)
+    endpoints = ",".join(node.target for node in sorted(cluster.nodes, key=lambda node: node is not leader))
+    with contextlib.ExitStack() as stack:
+        holders = []
+        standbys = []
+        for program in programs.values():
+            name = basin.create_stream().name
+            holders.append(stack.enter_context(Manager(program, endpoints, basin)))
+            standbys.append(stack.enter_context(Manager(program, endpoints, basin)))
+            assert holders[-1].run(f"acquire {name} holder {LEASE_MS} 0").startswith("ok")
+            assert standbys[-1].run(f"describe {name}").startswith("ok")
+            standbys[-1].start(f"acquire {name} standby {LEASE_MS} 60000")
+        time.sleep(random.uniform(1, 2))
+        assert all(len(standby.lines) == 1 for standby in standbys), "a holder has lost its lease before the fault"
+        for holder in holders:
+            holder.process.kill()
+        leader.process.send_signal(signal_number)
+        failed_at = time.monotonic()
+
+        def wait_for_lease(standby: Manager) -> float:
+            assert standby.result().startswith("ok"), standby.lines
+            return time.monotonic() - failed_at
+
+        with ThreadPoolExecutor(len(standbys)) as threads:
+            seconds = list(threads.map(wait_for_lease, standbys))
+    leader.kill()
+    leader.spawn()
+    cluster.wait()
+    return dict(zip(programs, seconds, strict=True))

@@ -5,6 +5,8 @@ package main
 
 import (
 	"context"
+	"crypto/rand"
+	"errors"
 	"fmt"
 	"sync"
 	"sync/atomic"
@@ -98,6 +100,31 @@ func openGrpcSet(ctx context.Context, settings options) (streamSet, error) {
 func openGrpcSetWithNewHandles(ctx context.Context, settings options) (streamSet, error) {
 	newHandle, err := createStreams(ctx, settings)
 	return &grpcSet{settings, newHandle}, err
+}
+
+// A keyedSet gives each append a new idempotency key.
+type keyedSet struct{ *grpcSet }
+
+// A keyedAppender lets this program build with the client of version 0.8.0, which lacks the method.
+type keyedAppender interface {
+	AppendOnce(ctx context.Context, key string, records ...millrace.Record) (millrace.Ack, error)
+}
+
+func openGrpcSetWithKeys(ctx context.Context, settings options) (streamSet, error) {
+	set, err := openGrpcSet(ctx, settings)
+	if err != nil {
+		return nil, err
+	}
+	return keyedSet{set.(*grpcSet)}, nil
+}
+
+func (k keyedSet) append(ctx context.Context, index int, record []byte) error {
+	handle, ok := any(k.handle(index)).(keyedAppender)
+	if !ok {
+		return errors.New("this version of the client has no idempotency keys")
+	}
+	_, err := handle.AppendOnce(ctx, rand.Text(), millrace.Record{Body: record})
+	return err
 }
 
 // createStreams creates the streams of a set, and returns a function that makes a new handle to one of them.

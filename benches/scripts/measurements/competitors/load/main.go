@@ -76,6 +76,7 @@ type client struct {
 var clients = map[string]client{
 	"grpc":             {openGrpc, openGrpcSet},
 	"grpc-new-handles": {openGrpc, openGrpcSetWithNewHandles},
+	"grpc-keys":        {openGrpc, openGrpcSetWithKeys},
 	"s2":               {openS2, openS2Set},
 	"kafka":            {openKafka, openKafkaSet},
 	"kafka-partitions": {openKafka, openKafkaPartitions},
@@ -101,6 +102,7 @@ var workloads = map[string]workload{
 	"catch-up":         onStream(catchUp),
 	"fan-out":          onStream(fanOut),
 	"populate":         onSet(populate),
+	"small-appends":    onSet(smallAppends),
 	"spread":           onSet(spread(spreadWritersCount)),
 	"spread-4096":      onSet(spread(writersMax)),
 	"spread-scheduled": onSet(spreadScheduled),

@@ -20,6 +20,8 @@ const (
 	writersMax = 4096
 	// The number of records that populate leaves in each stream.
 	populatedRecords = 10
+	// The number of records that smallAppends adds to each stream.
+	smallRecords = 50
 )
 
 // spread measures writers that each append a record to a random stream, and wait for its acknowledgement.
@@ -77,6 +79,14 @@ func firstAppends(ctx context.Context, settings options) (results, error) {
 	return measureAppends(settings, func(measured *latencies) error {
 		return forEach(streamsCount, func(index int) error { return timedAppend(ctx, target, index, measured) })
 	})
+}
+
+// smallAppends makes a fixed number of appends whose records take almost no memory.
+func smallAppends(ctx context.Context, target streamSet, settings options) (results, error) {
+	settings.awaitStart()
+	count := smallRecords * streamsCount
+	err := forEach(count, func(number int) error { return target.append(ctx, number%streamsCount, []byte("x")) })
+	return results{"appends": float64(count)}, err
 }
 
 func timedAppend(ctx context.Context, target streamSet, index int, measured *latencies) error {
