@@ -48,11 +48,18 @@ impl Step<'_> {
 
     /// Returns the floor for the generation of a stream's next grant. Call it before the grant's fence is staged.
     pub(crate) fn generation_floor(&self, stream_ref: StreamRef) -> GenerationFloor {
-        let group = &self.groups[stream_ref.slot];
-        if !group.feature_level(self.cx).max(self.cx.expected_level).enables(Feature::LastingGenerations) {
+        let level = self.groups[stream_ref.slot].feature_level(self.cx).max(self.cx.expected_level);
+        if level.enables(Feature::LastingGenerations) {
+            self.clock_floor(stream_ref)
+        } else {
             // Version 0.8.0 relies on the sequence numbers that a rewind skips, and would repeat a higher generation.
-            return GenerationFloor(self.groups.stream(stream_ref).next().seq_num);
+            GenerationFloor(self.groups.stream(stream_ref).next().seq_num)
         }
+    }
+
+    /// Returns the floor for a generation that must also exceed those of deleted and lost streams.
+    pub(crate) fn clock_floor(&self, stream_ref: StreamRef) -> GenerationFloor {
+        let group = &self.groups[stream_ref.slot];
         let pending = group.leader_state.as_ref().map(|leader_state| leader_state.leases.floor).unwrap_or_default();
         GenerationFloor::at(self.now.wall_ms).max(group.applied.streams.generation_floor).max(pending)
     }

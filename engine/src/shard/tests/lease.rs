@@ -1,11 +1,14 @@
 //! Scripted lease tests. Each line of a script is a command, optionally followed by `->` and the expected result.
+//!
+//! `#1` stands for the first generation that a script sees, and each higher number for a higher generation.
 
-use model::{Failure, FeatureLevel, FencingToken, Rejected};
+use model::{Epoch, Failure, FeatureLevel, FencingToken, Rejected};
 
 use super::{tier, writers};
 use crate::event::{Event, LeaseInfo, LeaseRequest, Op, Reply};
 use crate::shard::test_harness::{MemoryDisk, Rig, append_op, batch, command, target};
 use crate::stream::checkpoint_row::round_trip_row;
+use crate::stream::lease::{GenerationFloor, Lease};
 
 fn token(text: &str) -> FencingToken {
     FencingToken::try_from(text).expect("a token")
@@ -24,6 +27,7 @@ fn describe(reply: Reply) -> String {
     match reply {
         Reply::Lease(None) => "free".into(),
         Reply::Lease(Some(lease)) => info(lease),
+        Reply::LeaseAcquired(lease, token) => format!("{} as {}", info(lease), token.as_str()),
         Reply::LeaseHeld(lease) => format!("held by {}", info(lease)),
         Reply::LeaseLost => "lost".into(),
         Reply::Done => "done".into(),
@@ -37,8 +41,21 @@ fn describe(reply: Reply) -> String {
     }
 }
 
-/// Runs one command: `acquire HOLDER MS TOKEN`, `renew TOKEN [MS]`, `release TOKEN`, `look`, `append [TOKEN]`,
-/// `fence TOKEN`, `pass MS`, `restart`, `rewind SKIPPED`, `delete` or `create`.
+/// Replaces the generation in an outcome by its rank. `seen` has the earlier ones, which a new one must exceed.
+#[track_caller]
+fn rank(outcome: String, seen: &mut Vec<u64>) -> String {
+    let Some((before, rest)) = outcome.split_once('#') else { return outcome };
+    let (generation, after) = rest.split_once(' ').expect("the durations follow");
+    let generation: u64 = generation.parse().expect("a number");
+    if seen.last() != Some(&generation) {
+        assert!(seen.last() < Some(&generation) && generation <= Epoch::VALUE_MAX, "{outcome} follows {seen:?}");
+        seen.push(generation);
+    }
+    format!("{before}#{} {after}", seen.len())
+}
+
+/// Runs one command: `acquire|attempt HOLDER MS TOKEN`, `renew TOKEN [MS]`, `release|abandon TOKEN`, `look`,
+/// `append [TOKEN]`, `fence TOKEN`, `pass MS`, `clock UNIX_MS`, `restart`, `rewind SKIPPED`, `delete` or `create`.
 fn run_command(mut rig: Rig, line: &str) -> (Rig, String) {
     let words: Vec<&str> = line.split(' ').collect();
     let ms = |text: &str| text.parse::<u64>().expect("a number");
@@ -50,6 +67,16 @@ fn run_command(mut rig: Rig, line: &str) -> (Rig, String) {
             duration: duration(for_ms),
             token: token(given),
         }),
+        ["attempt", holder, for_ms, given] => lease(LeaseRequest::Attempt {
+            holder: holder.try_into().expect("a holder"),
+            duration: duration(for_ms),
+            token: token(given),
+        }),
+        ["abandon", given] => lease(LeaseRequest::Abandon { token: token(given) }),
+        ["clock", wall_ms] => {
+            rig.now.wall_ms = ms(wall_ms);
+            return (rig, String::new());
+        }
         ["renew", given] => lease(LeaseRequest::Renew { token: token(given), duration: None }),
         ["renew", given, for_ms] => {
             lease(LeaseRequest::Renew { token: token(given), duration: Some(duration(for_ms)) })
@@ -91,11 +118,12 @@ fn check(script: &str) {
 
 #[track_caller]
 fn check_on(mut rig: Rig, script: &str) {
+    let mut seen = Vec::new();
     for line in script.lines().map(str::trim).filter(|line| !line.is_empty()) {
         let (command_line, expected) = line.split_once(" -> ").unwrap_or((line, ""));
         let outcome;
         (rig, outcome) = run_command(rig, command_line);
-        assert_eq!(outcome, expected, "{line}\nin{script}");
+        assert_eq!(rank(outcome, &mut seen), expected, "{line}\nin{script}");
     }
 }
 
@@ -127,7 +155,7 @@ fn unrenewed_lease_expires_and_can_be_acquired() {
          renew ta -> lost
          release ta -> lost
          append ta -> at 1
-         acquire b 1000 tb -> b #3 for 1000 of 1000
+         acquire b 1000 tb -> b #2 for 1000 of 1000
          append ta -> fenced by \"tb\"
          renew ta -> lost
          release ta -> lost
@@ -158,7 +186,7 @@ fn release_frees_the_lease_and_invalidates_its_token() {
          look -> free
          append ta -> fenced by \"\"
          release ta -> lost
-         acquire b 5000 tb -> b #3 for 5000 of 5000",
+         acquire b 5000 tb -> b #2 for 5000 of 5000",
     );
 }
 
@@ -175,7 +203,7 @@ fn fence_with_another_token_ends_the_lease() {
          fence ta -> at 3
          look -> free
          renew ta -> lost
-         acquire b 5000 tb -> b #5 for 5000 of 5000",
+         acquire b 5000 tb -> b #2 for 5000 of 5000",
     );
 }
 
@@ -191,18 +219,18 @@ fn restart_extends_a_lease_to_its_full_duration_plus_a_second() {
          pass 5999
          acquire b 5000 tb -> held by a #1 for 1 of 5000
          pass 1
-         acquire b 5000 tb -> b #3 for 5000 of 5000
+         acquire b 5000 tb -> b #2 for 5000 of 5000
          restart
          append ta -> fenced by \"tb\"
-         renew tb -> b #3 for 5000 of 5000
+         renew tb -> b #2 for 5000 of 5000
          fence x -> at 3
          restart
          look -> free
-         acquire c 5000 tc -> c #5 for 5000 of 5000
+         acquire c 5000 tc -> c #3 for 5000 of 5000
          release tc -> done
          restart
          look -> free
-         acquire d 5000 td -> d #7 for 5000 of 5000",
+         acquire d 5000 td -> d #4 for 5000 of 5000",
     );
 }
 
@@ -217,7 +245,7 @@ fn rewind_fences_the_holder_and_the_next_grant_waits_for_the_old_duration() {
          pass 4000
          acquire b 5000 tb -> held by a #1 for 900 of 5000
          pass 900
-         acquire b 5000 tb -> b #1003 for 5000 of 5000
+         acquire b 5000 tb -> b #2 for 5000 of 5000
          rewind 0
          append tb -> fenced by \"\"",
     );
@@ -244,7 +272,7 @@ fn records_need_a_token_only_while_a_lease_is_held() {
          append -> refused for a #1 for 6000 of 5000
          release ta -> done
          append -> at 3
-         acquire b 5000 tb -> b #5 for 5000 of 5000
+         acquire b 5000 tb -> b #2 for 5000 of 5000
          fence plain -> at 5
          append -> at 6",
     );
@@ -260,7 +288,7 @@ fn restart_does_not_revive_a_lease_that_has_expired_while_idle() {
          renew ta -> lost
          append -> at 1
          append ta -> at 2
-         acquire b 5000 tb -> b #4 for 5000 of 5000
+         acquire b 5000 tb -> b #2 for 5000 of 5000
          restart
          pass 7000
          restart
@@ -288,7 +316,8 @@ fn retry_of_a_stored_batch_is_acknowledged_during_a_lease() {
     assert_eq!(describe(rig.request(Op::Append(writers::numbered(0)))), "at 1");
     (rig, _) = run_command(rig, "acquire a 5000 ta");
     assert_eq!(describe(rig.request(Op::Append(writers::numbered(0)))), "at 1");
-    assert_eq!(describe(rig.request(Op::Append(writers::numbered(1)))), "refused for a #3 for 5000 of 5000");
+    let outcome = describe(rig.request(Op::Append(writers::numbered(1))));
+    assert_eq!(rank(outcome, &mut Vec::new()), "refused for a #1 for 5000 of 5000");
 }
 
 #[test]
@@ -301,7 +330,7 @@ fn leases_become_exclusive_at_finalization() {
     (rig, _) = run_command(rig, "acquire b 5000 tb");
     assert!(matches!(rig.append("s", &[b"x"]), Reply::Appended(_)));
     rig.step(Event::FeatureLevel(FeatureLevel::LATEST));
-    check_on(rig, "append -> refused for b #2 for 5000 of 5000");
+    check_on(rig, "append -> refused for b #1 for 5000 of 5000");
 }
 
 #[test]
@@ -327,7 +356,7 @@ fn restore_fences_the_holder_and_repeats_no_generation() {
         "append ta -> fenced by \"\"
          acquire b 5000 tb -> held by a #1 for 60000 of 60000
          pass 60000
-         acquire b 5000 tb -> b #1002 for 5000 of 5000",
+         acquire b 5000 tb -> b #2 for 5000 of 5000",
     );
 }
 
@@ -342,7 +371,87 @@ fn deleting_a_stream_deletes_its_lease() {
          look -> stream `s` in basin `test-basin` not found
          create
          look -> free
-         acquire b 5000 tb -> b #1 for 5000 of 5000",
+         acquire b 5000 tb -> b #2 for 5000 of 5000",
+    );
+}
+
+#[test]
+fn generation_of_a_recreated_stream_rises_although_the_clock_steps_back() {
+    check(
+        "clock 1700000900000
+         acquire a 1000 ta -> a #1 for 1000 of 1000
+         restart
+         clock 1700000001000
+         delete -> done
+         pass 5000
+         create
+         acquire b 1000 tb -> b #2 for 1000 of 1000
+         delete -> done
+         pass 5000
+         create
+         acquire c 1000 tc -> c #3 for 1000 of 1000",
+    );
+}
+
+#[test]
+fn generation_stays_a_valid_epoch_with_a_clock_in_the_far_future() {
+    let last = Lease::next_generation(None, GenerationFloor::at(u64::MAX));
+    assert!(last + (1 << 47) < Epoch::VALUE_MAX);
+    assert_eq!(Lease::next_generation(None, GenerationFloor::at(1_700_000_000_000)), 1_700_000_000_000_001);
+}
+
+#[test]
+fn generation_follows_the_sequence_number_before_finalization() {
+    let (mut rig, _) = run_command(Rig::new(), "create");
+    rig.shard.cx.feature_level = FeatureLevel::PREVIOUS;
+    rig.append("s", &[b"x", b"y"]);
+    assert_eq!(run_command(rig, "acquire a 1000 ta").1, "a #3 for 1000 of 1000");
+}
+
+#[test]
+fn repeated_attempt_renews_its_lease_and_never_shortens_it() {
+    check(
+        "attempt a 2000 x.1 -> a #1 for 2000 of 2000 as x.1
+         pass 1500
+         attempt a 2000 x.2 -> a #1 for 2000 of 2000 as x.1
+         attempt a 2000 y.1 -> held by a #1 for 2000 of 2000
+         acquire a 2000 x.3 -> held by a #1 for 2000 of 2000
+         renew x.1 9000 -> a #1 for 9000 of 9000
+         restart
+         attempt a 2000 x.4 -> a #1 for 9000 of 9000 as x.1
+         append x.1 -> at 1",
+    );
+}
+
+#[test]
+fn late_attempt_does_not_revive_an_old_token() {
+    check(
+        "attempt a 2000 x.1 -> a #1 for 2000 of 2000 as x.1
+         release x.1 -> done
+         attempt a 2000 x.2 -> a #2 for 2000 of 2000 as x.2
+         append x.1 -> fenced by \"x.2\"
+         pass 2000
+         attempt a 2000 x.3 -> a #3 for 2000 of 2000 as x.3
+         rewind 1000
+         abandon x.3 -> lost",
+    );
+}
+
+#[test]
+fn abandoned_attempt_is_released_unless_another_request_may_have_its_token() {
+    check(
+        "attempt a 2000 x.1 -> a #1 for 2000 of 2000 as x.1
+         abandon x.2 -> lost
+         abandon x.1 -> done
+         attempt a 2000 x.2 -> a #2 for 2000 of 2000 as x.2
+         attempt a 2000 x.3 -> a #2 for 2000 of 2000 as x.2
+         abandon x.2 -> lost
+         abandon x.3 -> lost
+         release x.2 -> done
+         attempt a 2000 y.1 -> a #3 for 2000 of 2000 as y.1
+         restart
+         abandon y.1 -> lost
+         look -> a #3 for 3000 of 2000",
     );
 }
 
@@ -364,8 +473,9 @@ fn requests_in_one_burst_see_pending_state() {
         "no reply is sent before the lease is durable"
     );
     rig.settle();
-    assert_eq!(describe(rig.replies.remove(&first).expect("a reply was sent")), "a #1 for 5000 of 5000");
-    assert_eq!(describe(rig.replies.remove(&second).expect("a reply was sent")), "held by a #1 for 5000 of 5000");
+    let mut seen = Vec::new();
+    let mut outcome_of = |token| rank(describe(rig.replies.remove(&token).expect("a reply was sent")), &mut seen);
+    assert_eq!([outcome_of(first), outcome_of(second)], ["a #1 for 5000 of 5000", "held by a #1 for 5000 of 5000"]);
 }
 
 #[test]
@@ -418,6 +528,7 @@ fn foreign_fence_ends_a_pending_lease() {
     rig.send(Op::Append(append_op("s", command("fence", b"other"))));
     let second = rig.send(acquire("b", "t2"));
     rig.settle();
-    let mut outcome_of = |token| describe(rig.replies.remove(&token).expect("a reply was sent"));
-    assert_eq!([outcome_of(first), outcome_of(second)], ["a #2 for 5000 of 5000", "b #4 for 5000 of 5000"]);
+    let mut seen = Vec::new();
+    let mut outcome_of = |token| rank(describe(rig.replies.remove(&token).expect("a reply was sent")), &mut seen);
+    assert_eq!([outcome_of(first), outcome_of(second)], ["a #1 for 5000 of 5000", "b #2 for 5000 of 5000"]);
 }

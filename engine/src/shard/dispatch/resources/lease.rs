@@ -48,10 +48,10 @@ impl Dispatcher {
                 Decision::Reply(Reply::LeaseHeld(held))
             }
             (LeaseRequest::Acquire { holder, duration, token }, _) => {
-                Decision::Grant { grant: LeaseGrant { holder, duration }, token, returns_token: false }
+                Decision::Grant { grant: LeaseGrant { holder, duration }, token, is_attempt: false }
             }
             (LeaseRequest::Attempt { holder, duration, token }, None) => {
-                Decision::Grant { grant: LeaseGrant { holder, duration }, token, returns_token: true }
+                Decision::Grant { grant: LeaseGrant { holder, duration }, token, is_attempt: true }
             }
             // A repeat keeps the duration, because it may arrive after the holder has chosen a longer one.
             (LeaseRequest::Attempt { token, .. }, Some(held)) => match repeated_token(&token) {
@@ -82,7 +82,7 @@ enum Decision {
     Grant {
         grant: LeaseGrant,
         token: FencingToken,
-        returns_token: bool,
+        is_attempt: bool,
     },
     Renew {
         held: LeaseInfo,
@@ -97,14 +97,16 @@ fn execute(step: &mut Step<'_>, to: ReplyTo, stream_ref: StreamRef, decision: De
             let apply_point = step.groups.apply_point(stream_ref);
             planted!(step.reply_after(apply_point, to, reply), LeaseHeldEarly => step.effects.reply(to, reply));
         }
-        Decision::Grant { grant, token, returns_token } => {
+        Decision::Grant { grant, token, is_attempt } => {
             let previous = step.groups.stream(stream_ref).lease();
+            // An attempt shows that the upgrade is finalized, even if this shard has not received the level yet.
+            let floor = if is_attempt { step.clock_floor(stream_ref) } else { step.generation_floor(stream_ref) };
             let generation = planted!(
-                Lease::next_generation(previous, step.generation_floor(stream_ref)),
+                Lease::next_generation(previous, floor),
                 LeaseGenerationReused => previous.map_or(1, |lease| lease.generation)
             );
             planted!(step.stage_fence(stream_ref, &token, BatchReply::NoReply)?, LeaseWithoutItsFence => ());
-            let reply = granted(&grant, generation, returns_token.then_some(token));
+            let reply = granted(&grant, generation, is_attempt.then_some(token));
             step.stage_lease(stream_ref, grant, generation, Some((to, reply)));
             step.groups[stream_ref.slot].leader_state().leases.mark_as_first(stream_ref.id);
         }
