@@ -320,6 +320,9 @@ def acquire_bodies():
         {"wait_ms": 60_001},
         {"wait_ms": -1},
         {"wait_ms": 0},
+        {"attempt_id": None},
+        {"attempt_id": "x" * 128},
+        {"attempt_id": "x" * 129},
         {"unknown": 1},
     ):
         yield {"holder": "one", "duration_ms": 1000, **body}

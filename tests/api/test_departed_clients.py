@@ -138,6 +138,29 @@ def test_a_frozen_server_grants_no_lease_to_a_client_that_has_left(server: Millr
     assert stream.tail()["seq_num"] == 0
 
 
+@pytest.mark.ci
+@pytest.mark.parametrize("is_repeated", [False, True])
+def test_an_abandoned_attempt_is_released_unless_a_repeat_has_returned_it(
+    server: Millrace, stream: raw_http.Stream, tmp_path: pathlib.Path, is_repeated: bool
+) -> None:
+    attempt = json.dumps(json.loads(LEASE) | {"attempt_id": "first"}).encode()
+    pending_bytes = lambda: server.metric("millrace_shard_pending_bytes")
+    (tmp_path / "stall").touch()
+    with contextlib.ExitStack() as stack:
+        with send(stream, "POST", "/lease", attempt):
+            granted_bytes = wait_until(pending_bytes, "the grant waits for the disk")
+            if is_repeated:
+                repeat = stack.enter_context(send(stream, "POST", "/lease", attempt))
+                wait_until(lambda: pending_bytes() > granted_bytes, "the renewal waits for the disk")
+        wait_for_open_requests(server, int(is_repeated))
+        (tmp_path / "stall").unlink()
+        if is_repeated:
+            assert repeat.read_head() == 200
+            assert stream.send("GET", "/lease").json()["lease"]["holder"] == "departed"
+        else:
+            wait_until(lambda: stream.tail()["seq_num"] == 2, "the grant and the release have their fence records")
+
+
 @pytest.mark.parametrize("departure", ["HTTP/1.1 close", "HTTP/2 close", "HTTP/2 reset"])
 def test_a_lease_is_released_if_its_client_leaves_during_the_grant(
     server: Millrace, stream: raw_http.Stream, tmp_path: pathlib.Path, departure: str

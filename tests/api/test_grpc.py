@@ -361,7 +361,7 @@ def test_leases(api, client, stream):
     error = expect_error(Code.FAILED_PRECONDITION, client.AcquireLease, stream=stream, holder="two", duration_ms=5000)
     assert detail(error, api).code == "lease_held" and detail(error, api).lease.holder == "one"
     assert client.RenewLease(stream=stream, token=response.token, duration_ms=600_000).lease.expires_in_ms > 60_000
-    assert client.GetLease(stream=stream).lease.generation == 1
+    assert client.GetLease(stream=stream).lease.generation == response.lease.generation
     error = expect_error(Code.FAILED_PRECONDITION, client.RenewLease, stream=stream, token="other")
     assert detail(error, api).code == "lease_lost"
     client.ReleaseLease(stream=stream, token=response.token)

@@ -1,5 +1,6 @@
 """Tests leases: a lease has one holder at a time, survives restarts, and fences its previous holder."""
 
+import concurrent.futures
 import os
 import threading
 import time
@@ -40,7 +41,7 @@ def inspect(stream):
 def test_acquire_renew_inspect_release(stream):
     assert inspect(stream) is None
     lease = must_acquire(stream, "worker-1")
-    assert 20 <= len(lease["token"]) <= 36 and lease["holder"] == "worker-1" and lease["generation"] == 1
+    assert 20 <= len(lease["token"]) <= 36 and lease["holder"] == "worker-1" and 0 < lease["generation"] < 2**53
     assert 0 < lease["expires_in_ms"] <= 5000 and lease["duration_ms"] == 5000
     current = inspect(stream)
     assert current["holder"] == "worker-1" and "token" not in current
@@ -53,12 +54,13 @@ def test_acquire_renew_inspect_release(stream):
     assert body["holder"] == "worker-1" and 0 < body["expires_in_ms"] <= 5000 and "token" not in body
     assert lease["token"] not in response.body.decode()
     renewed = renew(stream, lease["token"], duration_ms=60_000)
-    assert renewed.status == 200 and renewed.json()["expires_in_ms"] > 5000 and renewed.json()["generation"] == 1
+    assert renewed.status == 200 and renewed.json()["expires_in_ms"] > 5000
+    assert renewed.json()["generation"] == lease["generation"]
     assert release(stream, "other").status == 409 and renew(stream, "other").code == "lease_lost"
     assert release(stream, lease["token"]).status == 204
     assert inspect(stream) is None and release(stream, lease["token"]).code == "lease_lost"
     assert stream.append("x", fencing_token=lease["token"]).status == 412
-    assert must_acquire(stream, "worker-2")["generation"] > 1
+    assert must_acquire(stream, "worker-2")["generation"] > lease["generation"]
 
 
 def test_acquiring_appends_an_ordinary_fence_record(stream):
@@ -159,12 +161,73 @@ def test_waiters_acquire_the_lease_one_at_a_time(stream):
 
 def test_wait_ends_when_the_lease_expires_or_times_out(stream):
     started_at = time.monotonic()
-    must_acquire(stream, "first", 1000)
-    assert must_acquire(stream, "second", 60_000, wait_ms=60_000)["generation"] == 2
+    first = must_acquire(stream, "first", 1000)
+    assert must_acquire(stream, "second", 60_000, wait_ms=60_000)["generation"] > first["generation"]
     assert time.monotonic() - started_at > 0.7
     started_at = time.monotonic()
     assert acquire(stream, "third", wait_ms=300).code == "lease_held"
     assert time.monotonic() - started_at > 0.25
+
+
+@pytest.mark.ci
+def test_a_repeated_attempt_returns_its_lease_and_no_other(stream):
+    attempt = {"duration_ms": 600_000, "attempt_id": "x" * 128}
+    with concurrent.futures.ThreadPoolExecutor(8) as pool:
+        lease, *repeats = pool.map(lambda _: must_acquire(stream, "w", **attempt), range(8))
+    assert repeats == [lease] * 7 and stream.tail()["seq_num"] == 1
+    assert must_acquire(stream, "w", 1000, attempt_id=attempt["attempt_id"]) == lease, "a repeat keeps the duration"
+    assert acquire(stream, "other", **attempt).code == "lease_held"
+    assert [acquire(stream, "w", attempt_id=other).code for other in ("y", "", None)] == ["lease_held"] * 3
+
+    assert release(stream, lease["token"]).status == 204
+    late = must_acquire(stream, "w", **attempt)
+    assert late["generation"] > lease["generation"]
+    assert stream.append("x", fencing_token=lease["token"]).status == 412
+    assert stream.append("x", fencing_token=late["token"]).status == 200
+
+
+@pytest.mark.ci
+def test_generations_rise_across_new_streams_basins_and_storage_classes(tmp_path, driver):
+    buckets = ["--tier", f"file:{tmp_path}/bucket", "--tier-express", f"file:{tmp_path}/zone"]
+    with millrace_process.Millrace(tmp_path / "data", driver, ["--shards", "1", *buckets]) as server:
+        account = raw_http.Account(server.target)
+        guarded = account.create_basin().create_stream()
+        basin = account.create_basin()
+        generations = []
+
+        def take_over(storage_class):
+            stream = basin.create_stream({"storage_class": storage_class}, "lease")
+            generations.append(must_acquire(stream, "w", 600_000)["generation"])
+            assert guarded.append("x", epoch=generations[-1]).status == 200
+            return stream
+
+        for storage_class in ("native", "standard", "express", "native"):
+            stream = take_over(storage_class)
+            assert stream.send("DELETE").status == 202
+            wait_until(lambda: stream.send("GET").status == 404, "the name is free")
+        take_over("standard")
+        assert account.send("DELETE", f"/basins/{basin.name}").status == 202
+        wait_until(lambda: account.send("POST", "/basins", {"basin": basin.name}).status == 201, "the name is free", 60)
+        server.kill()
+        server.start()
+        basin = raw_http.Basin(server.target, basin.name)
+        guarded = raw_http.Basin(server.target, guarded.basin.name).stream(guarded.name)
+        take_over("native")
+        assert generations == sorted(set(generations))
+        assert guarded.append("x", epoch=generations[-2]).code == "epoch_mismatch"
+
+
+@pytest.mark.ci
+def test_match_seq_num_closes_the_gap_before_the_new_holder_has_appended(basin):
+    leased, account = basin.create_stream(), basin.create_stream()
+    old = must_acquire(leased, "old", 600_000)
+    assert account.append("opened", epoch=old["generation"]).status == 200
+    assert release(leased, old["token"]).status == 204
+    new = must_acquire(leased, "new")
+    assert account.append("late", epoch=old["generation"]).status == 200
+    assert account.append("x", epoch=new["generation"], match_seq_num=1).json() == {"seq_num_mismatch": 2}
+    assert account.append("x", epoch=new["generation"], match_seq_num=2).status == 200
+    assert account.append("later", epoch=old["generation"]).json()["epoch"] == new["generation"]
 
 
 def test_fence_by_another_client_ends_the_lease(stream):
@@ -185,6 +248,7 @@ def test_fence_by_another_client_ends_the_lease(stream):
         ("POST", "", {"holder": "x" * 65, "duration_ms": 5000}, 422, "invalid"),
         ("POST", "", {"holder": "a\nb", "duration_ms": 5000}, 422, "invalid"),
         ("POST", "", {"holder": "w", "duration_ms": 5000, "wait_ms": 60_001}, 422, "invalid"),
+        ("POST", "", {"holder": "w", "duration_ms": 5000, "attempt_id": "é" * 65}, 422, "invalid"),
         ("POST", "", {"holder": "w"}, 400, "bad_json"),
         ("POST", "", {"holder": "w", "duration_ms": -1}, 400, "bad_json"),
         ("POST", "", {"holder": "w", "duration_ms": 5000, "until": 1}, 400, "bad_json"),
@@ -232,7 +296,7 @@ def test_lease_survives_a_restart_and_its_timer_resets(tmp_path, stop_method):
         server.start()
         stream, other, free = (raw_http.Basin(server.target, basin.name).stream(s.name) for s in (stream, other, free))
         current = inspect(stream)
-        assert current["holder"] == "w" and current["generation"] == 1
+        assert current["holder"] == "w" and current["generation"] == lease["generation"]
         assert current["expires_in_ms"] >= 60_000 - (time.monotonic() - restarted_at) * 1000
         assert inspect(other) is None and inspect(free) is None
         assert renew(free, expired["token"]).code == "lease_lost" and free.append("x").status == 200

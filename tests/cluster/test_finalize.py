@@ -151,7 +151,10 @@ def test_leases_and_keys_keep_other_writers_out_only_after_finalization(tmp_path
         refused = account.send("PATCH", f"/basins/{basin.name}", {"allow_multiple_keys": True})
         assert "run `millrace cluster finalize`" in refused.json()["message"]
         old, leased = basin.create_stream(), account.create_basin().create_stream()
-        assert leased.send("POST", "/lease", {"holder": "writer", "duration_ms": 600_000}).status == 200
+        request = {"holder": "writer", "duration_ms": 600_000}
+        refused = leased.send("POST", "/lease", request | {"attempt_id": "first"})
+        assert "run `millrace cluster finalize`" in refused.json()["message"]
+        assert leased.send("POST", "/lease", request).json()["generation"] == 1, "the way back needs the old numbers"
         assert leased.append("x").status == 200
         assert server.terminate() == 0
         install(server, THIS).start()
@@ -159,6 +162,8 @@ def test_leases_and_keys_keep_other_writers_out_only_after_finalization(tmp_path
         succeeded(finalize(server, "--yes"))
         leased = raw_http.Basin(server.target, leased.basin.name).stream(leased.name)
         wait_until(lambda: leased.append("x").status == 409, "the shard has the level")
+        assert leased.fence("").status == 200
+        assert leased.send("POST", "/lease", request | {"attempt_id": "first"}).json()["generation"] > 10**15
         basin = raw_http.Basin(server.target, basin.name)
         assert accepts_two_keys(basin.stream(old.name)) and not accepts_two_keys(basin.create_stream())
 
