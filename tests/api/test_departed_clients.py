@@ -143,8 +143,10 @@ def test_a_frozen_server_grants_no_lease_to_a_client_that_has_left(server: Millr
 def test_an_abandoned_attempt_is_released_unless_a_repeat_has_returned_it(
     server: Millrace, stream: raw_http.Stream, tmp_path: pathlib.Path, is_repeated: bool
 ) -> None:
+    def pending_bytes() -> float:
+        return server.metric("millrace_shard_pending_bytes")
+
     attempt = json.dumps(json.loads(LEASE) | {"attempt_id": "first"}).encode()
-    pending_bytes = lambda: server.metric("millrace_shard_pending_bytes")
     (tmp_path / "stall").touch()
     with contextlib.ExitStack() as stack:
         with send(stream, "POST", "/lease", attempt):
