@@ -410,6 +410,9 @@ impl GroupOracle {
             ControlOp::ChangeRows(_) | ControlOp::DropRows { .. } => {
                 violated(Rule::SentOnce, "found keyed rows in a run without Kafka clients")
             }
+            ControlOp::SetEpoch { .. } | ControlOp::Repeat(_) | ControlOp::ChangeKeys(_) => {
+                violated(Rule::SentOnce, "found a key or an epoch in a run without them")
+            }
             ControlOp::ChangeConsumer(..) => violated(Rule::SentOnce, "found a consumer in a run without consumers"),
             ControlOp::CreateBase(_) | ControlOp::SwitchBase { .. } => {
                 violated(Rule::SentOnce, "found a base in a run without compaction")
