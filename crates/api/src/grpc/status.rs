@@ -75,6 +75,10 @@ impl Status {
     #[must_use]
     pub fn pushback_ms(&self, previous_attempts: u32) -> i32 {
         let Some(detail) = self.detail.as_ref().filter(|detail| detail.retryable) else { return -1 };
+        // The member must subscribe again, and repeats of its commit would only delay that.
+        if detail.code == Code::SessionExpired.as_str() {
+            return -1;
+        }
         let backoff_ms = PUSHBACK_MS.get(previous_attempts as usize).unwrap_or(&PUSHBACK_MS_MAX);
         detail.retry_after_ms.max(*backoff_ms).try_into().unwrap_or(i32::MAX)
     }
@@ -279,6 +283,7 @@ mod tests {
         assert_eq!(delays(Unavailable::Busy { retry_after_ms: u32::MAX }.into()), [i32::MAX; 5]);
         assert_eq!(delays(ErrorBody::SeqNumMismatch(3).into()), [-1; 5]);
         assert_eq!(delays(ApiError::new(Code::Other, "why")), [-1; 5]);
+        assert_eq!(delays(ApiError::new(Code::SessionExpired, "why")), [-1; 5]);
     }
 
     #[test]
