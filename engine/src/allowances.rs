@@ -1,4 +1,4 @@
-//! Allowances: the division of a node's log space, streams and memory for keyed rows among its shards.
+//! Allowances: the division of a node's log space, streams, and memory for keyed rows and keys among its shards.
 //!
 //! Each shard is due what it uses plus an equal part of what is free. One shard can therefore grow to nearly the whole
 //! limit, and all shards run short at the same time.
@@ -109,7 +109,7 @@ impl Ledger {
         Self { limits, drives, running, accounts }
     }
 
-    /// Gives the streams and keyed rows of a shard whose drive is offline to the other shards.
+    /// Gives the streams and the memory of a shard whose drive is offline to the other shards.
     pub fn retire(&mut self, shard: ShardId) {
         self.running.retain(|other| *other != shard);
     }
@@ -175,10 +175,13 @@ impl Ledger {
         let rows_bytes_max = self.limits.keyed_rows_bytes;
         let streams = of(shards, self.rounded_streams_limit(), |all| all.streams, |usage| usage.used.streams);
         let rows = of(shards, rows_bytes_max, |all| all.keyed_rows_bytes, |usage| usage.used.keyed_rows_bytes);
+        let keys_bytes_max = self.limits.idempotency_keys_bytes;
+        let keys = of(shards, keys_bytes_max, |all| all.idempotency_keys_bytes, |it| it.used.idempotency_keys_bytes);
         for (at, shard) in shards.iter().enumerate() {
             let allowance = &mut allowances[usize::from(shard.0)];
             allowance.streams = streams[at];
             allowance.keyed_rows_bytes = rows[at];
+            allowance.idempotency_keys_bytes = keys[at];
         }
         allowances
     }
@@ -213,10 +216,14 @@ mod tests {
 
     use super::*;
 
-    const LIMITS: Resources = Resources { segments: 100, streams: u64::MAX, keyed_rows_bytes: 1000 };
+    const LIMITS: Resources =
+        Resources { segments: 100, streams: u64::MAX, keyed_rows_bytes: 1000, idempotency_keys_bytes: 0 };
 
     fn usage(segments: u64, held_segments: u64) -> ShardUsage {
-        ShardUsage { used: Resources { segments, streams: segments, keyed_rows_bytes: 10 * segments }, held_segments }
+        ShardUsage {
+            used: Resources { segments, streams: segments, keyed_rows_bytes: 10 * segments, ..LIMITS },
+            held_segments,
+        }
     }
 
     fn allowances(limit: u64, shards: &[(u64, u64)]) -> Vec<u64> {

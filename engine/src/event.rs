@@ -20,7 +20,7 @@ mod target;
 pub use model::consumer::{InstallState, StreamPosition};
 pub use model::{BasinChange, BasinInfo, LeaseInfo, StreamInfo, TokenChange};
 
-pub use self::append::{Append, AppendEpoch, AppendIdentity, Caller, Cancellation, Origin, Produce, SessionId};
+pub use self::append::{Append, AppendIdentity, Caller, Cancellation, Origin, Produce, SessionId};
 pub use self::backup::{BackupMessage, BackupRequest};
 pub use self::compaction::{
     ActiveSegment, CompactionRequest, PassFilter, PassId, PassOutcome, PassPlan, PassSummary, ScanCursor, ScanResult,
@@ -59,3 +59,4 @@ pub use crate::log::tier_job::{
     History, HistoryCheck, LeaderId, Listing, SegmentIndex, SegmentRange, SurveyJob, TierDone, TierJob, UploadJob,
     UploadedChunk, VerifiedFrames,
 };
+pub use crate::stream::epoch::AppendEpoch;

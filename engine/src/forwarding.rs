@@ -167,7 +167,7 @@ impl Forwarder {
         let kind = RequestKind::of(&op);
         let role = TargetRole::of(&op);
         let is_write = op.is_mutation();
-        let is_idempotent = matches!(&op, Op::Append(append) if append.writer.is_some());
+        let is_idempotent = matches!(&op, Op::Append(append) if append.is_idempotent());
         let request =
             ForwardedRequest { to, kind, role, sent: now, is_write, is_follow, is_idempotent, origin, stale_ticks: 0 };
         self.requests.insert(token, request);
@@ -299,7 +299,7 @@ impl Forwarder {
             // A storage class has no replica that could resolve the outcome.
             return None;
         }
-        if append.writer.is_some() {
+        if append.is_idempotent() {
             // The client resolves the outcome with a retry. A retry that the leader recognizes is not in the log, so it
             // would pass for a failure without effect, although later batches of its session may be stored.
             return None;

@@ -341,7 +341,7 @@ choices!(RestoreAction {
     1 Begin(spec);
     2 Append { stream, is_encrypted, frames };
     3 Finish { stream, first_seq_num, end_seq_num, config };
-    4 Protect { stream, key_rule, lease };
+    4 Protect { stream, key_rule, lease, epoch };
 });
 fields!(RestoreProgress { stream, tail, is_complete });
 fields!(Origin { node, number, group, term });

@@ -13,7 +13,7 @@ use replication::{MemberIds, Message, MessageKind};
 
 use super::*;
 use crate::event::{Append, ReadLimits, ReadReply};
-use crate::event::{AppendTimes, Caller};
+use crate::event::{AppendEpoch, AppendIdentity, AppendTimes, Appended, Caller};
 use crate::format::frame::{FrameHeader, FrameKind};
 use crate::format::peer::SnapshotCursor;
 
@@ -86,6 +86,8 @@ fn ops() -> Vec<Op> {
     let config = || BasinConfig { create_stream_on_read: true, ..BasinConfig::default() };
     let prefix = |text: &str| NamePrefix::of_stream(text).expect("valid");
     let origin = Origin { node: NodeId(4), number: 78, group: GroupId(3), term: 5 };
+    let writer = AppendWriter { tag: WriterTag::new(9, 8, 7, 6).expect("valid"), known_tail: 5 };
+    let epoch = Epoch::new(6).expect("valid");
     vec![
         Op::Append(Append {
             target: target(),
@@ -95,13 +97,23 @@ fn ops() -> Vec<Op> {
             create: create.clone(),
             session: Some(SessionId { worker: 2, number: 77 }),
             origin: Some(Box::new(origin)),
-            writer: None,
+            identity: None,
             caller: Caller::default(),
         }),
         Op::Append(Append {
-            writer: Some(Box::new(AppendWriter { tag: WriterTag::new(9, 8, 7, 6).expect("valid"), known_tail: 5 })),
+            identity: AppendIdentity { writer: Some(writer), ..AppendIdentity::default() }.boxed(),
             ..Append::new(target(), batch())
         }),
+        Op::Append(Append {
+            identity: Some(Box::new(AppendIdentity {
+                writer: None,
+                key: Some(model::KeyedBatch { key: model::IdempotencyKey([3; 16]), fingerprint: 4 }),
+                epoch: Some(AppendEpoch { epoch, may_raise: true }),
+            })),
+            caller: Caller { connection: 5, timeout_us: None },
+            ..Append::new(target(), batch())
+        }),
+        Op::ClearEpoch { target: target(), epoch },
         Op::OpenSession { target: target(), create: create.clone() },
         Op::EndSession(SessionId { worker: 2, number: 77 }),
         Op::CheckTail { target: target(), create: None },
@@ -284,6 +296,9 @@ fn replies() -> Vec<Reply> {
         Rejected::OutcomeUnknown,
         Rejected::WriterConflict("why".into()),
         Rejected::WrongKey,
+        Rejected::IdempotencyKeyConflict,
+        Rejected::EpochMismatch(Epoch::new(6).expect("valid")),
+        Rejected::EpochRaiseDenied,
         Rejected::PolicyInUse("office.0000000000000007".parse().expect("valid")),
         Rejected::TooManyBasins { basins_max: 5 },
         Rejected::TooManyStreams,
@@ -300,6 +315,7 @@ fn replies() -> Vec<Reply> {
         Unavailable::NotLeader,
         Unavailable::LeaderUnreachable,
         Unavailable::EarlyBatch,
+        Unavailable::TooManyKeys,
         Unavailable::Halted(Halt::Diverged),
     ];
     let failures = failures.into_iter().map(Failure::from).chain(unavailable.into_iter().map(Failure::from));
@@ -307,16 +323,19 @@ fn replies() -> Vec<Reply> {
         AppendTimes { arrived_us: 1, admitted_us: 2, submitted_us: 3, synced_us: 4, durable_us: 5, forwarded_to: None };
     let class = MeteredClass::Standard;
     let initial_member = InitialMember { id: NodeId(4), key: [7; 32], address: "a:1".to_owned() };
+    let appended = Appended {
+        start: at(1),
+        end: at(2),
+        tail: at(3),
+        trim_point: 0,
+        stream: StreamId(5),
+        class,
+        is_repeat: false,
+        times,
+    };
     let more = vec![
-        Reply::Appended(Appended {
-            start: at(1),
-            end: at(2),
-            tail: at(3),
-            trim_point: 0,
-            stream: StreamId(5),
-            class,
-            times,
-        }),
+        Reply::Appended(appended),
+        Reply::Appended(Appended { is_repeat: true, ..appended }),
         Reply::SessionOpened(StreamId(5), Some(Cipher::Aegis256.into())),
         Reply::CipherMismatch(StreamId(5), None),
         Reply::Tail(at(9)),

@@ -80,6 +80,9 @@ pub enum RestoreStep {
         lease_generation: u64,
         /// The holder and the duration in milliseconds of a lease whose expiry the next holder must await.
         lease: Option<(String, u64)>,
+        /// The epoch of the original stream, or 0 if it has none.
+        #[serde(default)]
+        epoch: u64,
     },
     /// Makes a stream available. The response is empty.
     Finish {

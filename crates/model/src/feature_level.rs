@@ -69,8 +69,6 @@ pub enum Feature {
     IdempotencyKeys,
     /// A stream stores the highest epoch of its appends.
     Epochs,
-    /// An acquisition of a lease can be repeated, and generations rise beyond those of a deleted or lost stream.
-    RepeatableLeases,
 }
 
 /// The feature levels that a node stores in its data directory. They differ only during a finalization.
@@ -120,7 +118,7 @@ impl FeatureLevel {
 
 impl Feature {
     /// All features above [`FeatureLevel::BASE`].
-    pub const ALL: [Self; 25] = [
+    pub const ALL: [Self; 24] = [
         Self::SkipTimes,
         Self::UploadPositions,
         Self::CatalogDeltas,
@@ -145,7 +143,6 @@ impl Feature {
         Self::SlowNodes,
         Self::IdempotencyKeys,
         Self::Epochs,
-        Self::RepeatableLeases,
     ];
 
     /// Returns the first level that has the feature.
@@ -173,7 +170,6 @@ impl Feature {
             | Self::SlowNodes
             | Self::IdempotencyKeys
             | Self::Epochs
-            | Self::RepeatableLeases
             | Self::RetentionForEver => FeatureLevel(5),
         }
     }
@@ -211,7 +207,6 @@ impl Feature {
             Self::SlowNodes => "moving leaders and readers away from a node whose links or CPUs are slow",
             Self::IdempotencyKeys => "the use of idempotency keys in appends",
             Self::Epochs => "the use of epochs in appends",
-            Self::RepeatableLeases => "lease acquisitions that can be repeated, and generations that serve as epochs",
             Self::PieceKindChecksums => "a more complete checksum in the checkpoints on the local disks",
             Self::RetentionForEver => {
                 "an INFINITE RETENTION instead of 7 days for new basins and topics and for Kafka's offsets, unless \

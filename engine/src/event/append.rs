@@ -5,9 +5,10 @@ use std::num::NonZeroU32;
 use coordinators::producers::Guard;
 use model::kafka::{KafkaBatch, TopicId};
 use model::writer::AppendWriter;
-use model::{Batch, Epoch, FencingToken, GroupId, KeyedBatch, NodeId};
+use model::{Batch, FencingToken, GroupId, KeyedBatch, NodeId};
 
 use crate::event::target::{StreamSpec, Target};
+use crate::stream::epoch::AppendEpoch;
 
 /// One batch to append.
 #[derive(Debug, Clone)]
@@ -49,15 +50,6 @@ impl AppendIdentity {
     pub fn boxed(self) -> Option<Box<Self>> {
         (self != Self::default()).then(|| Box::new(self))
     }
-}
-
-/// The epoch of an append.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct AppendEpoch {
-    /// The epoch.
-    pub epoch: Epoch,
-    /// True if the client has the permission `fence`, without which the epoch must equal the stream's.
-    pub may_raise: bool,
 }
 
 /// The facts about the client of an append that matter under an overload.

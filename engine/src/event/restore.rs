@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use model::key_check::KeyRule;
-use model::{Position, ResolvedStreamConfig, StreamId};
+use model::{Epoch, Position, ResolvedStreamConfig, StreamId};
 
 use crate::event::target::{StreamSpec, Target};
 use crate::format::frame::FrameHeader;
@@ -46,6 +46,8 @@ pub enum RestoreAction {
         key_rule: KeyRule,
         /// The lease, which has no token.
         lease: Lease,
+        /// The epoch of the original stream.
+        epoch: Option<Epoch>,
     },
     /// Makes the stream available to clients. Replies with `Reply::Done`.
     Finish {

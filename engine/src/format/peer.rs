@@ -14,8 +14,10 @@
 //! 35 latency probe    and 36, its reply: see `latency_probe`; feature level 5
 //! cursor  1 start | 2 basins, after name bytes (empty: all) | 3 tokens, after id bytes (empty: all)
 //!         | 4 streams, from slot u64 | 5 chunks, index u64, position u64
-//!         | 6 keyed rows, after key bytes (empty: all)
+//!         | 6 keyed rows, after key bytes (empty: all) | 7 idempotency keys, from u64, end u64; feature level 5
 //! ```
+
+use std::ops::Range;
 
 use bytes::Bytes;
 use model::{BasinName, StreamId, TokenId};
@@ -104,6 +106,8 @@ pub enum SnapshotCursor {
     Tokens(Option<TokenId>),
     /// The keyed rows after this key.
     KeyedRows(Option<Bytes>),
+    /// The idempotency keys with these numbers, as far as they have not expired.
+    Keys(Range<u64>),
     /// The streams from this slot of the stream catalog.
     Streams(u64),
     /// The same as [`SnapshotCursor::Start`], with one page of the chunk list instead of all of it.
@@ -125,6 +129,7 @@ impl SnapshotCursor {
             Self::Basins(after) => w.u8(2).bytes(after.as_ref().map_or("", BasinName::as_str).as_bytes()),
             Self::Tokens(after) => w.u8(3).bytes(after.as_ref().map_or("", TokenId::as_str).as_bytes()),
             Self::KeyedRows(after) => w.u8(6).bytes(after.as_deref().unwrap_or_default()),
+            Self::Keys(numbers) => w.u8(7).u64(numbers.start).u64(numbers.end),
             Self::Streams(slot) => w.u8(4).u64(*slot),
             Self::Chunks { index, position } => w.u8(5).u64(*index).u64(*position),
         };
@@ -144,6 +149,7 @@ impl SnapshotCursor {
             4 => Self::Streams(r.u64()?),
             5 => Self::Chunks { index: r.u64()?, position: r.u64()? },
             6 => Self::KeyedRows(Some(r.bytes()?).filter(|key| !key.is_empty()).map(Bytes::copy_from_slice)),
+            7 => Self::Keys(r.u64()?..r.u64()?),
             _ => return Err(Malformed),
         })
     }
@@ -266,6 +272,7 @@ mod tests {
                 .prop_map(|name| SnapshotCursor::Basins(name.map(|name| BasinName::try_from(&*name).expect("valid")))),
             names.prop_map(|id| SnapshotCursor::Tokens(id.map(|id| TokenId::try_from(&*id).expect("valid")))),
             any::<u64>().prop_map(SnapshotCursor::Streams),
+            any::<(u64, u64)>().prop_map(|(from, end)| SnapshotCursor::Keys(from..end)),
             prop::option::of("[a-z]{9,20}").prop_map(|key| SnapshotCursor::KeyedRows(key.map(Bytes::from))),
             any::<(u64, u64)>().prop_map(|(index, position)| SnapshotCursor::Chunks { index, position }),
         ]

@@ -144,6 +144,7 @@ fn appended() -> Reply {
         trim_point: 0,
         stream,
         class: MeteredClass::Native,
+        is_repeat: false,
         times: AppendTimes::default(),
     })
 }
@@ -159,10 +160,14 @@ fn the_new_leader_acknowledges_an_append_of_the_lost_one() {
 fn the_outcome_of_an_idempotent_append_is_left_to_its_retry() {
     let Op::Append(plain) = append(None) else { panic!("it is an append") };
     let writer = AppendWriter { tag: WriterTag::new(1, 0, 0, 0).expect("valid"), known_tail: 0 };
-    let mut rig = Rig::new();
-    rig.send(1, Op::Append(Append { writer: Some(Box::new(writer)), ..plain }));
-    rig.view.leader = Some(NEW);
-    assert_eq!(rig.tick(STALE_TICKS), [Failed(Unavailable::LeaderUnreachable)]);
+    let key = model::KeyedBatch { key: model::IdempotencyKey([1; 16]), fingerprint: 2 };
+    for (writer, key) in [(Some(writer), None), (None, Some(key))] {
+        let identity = crate::event::AppendIdentity { writer, key, epoch: None }.boxed();
+        let mut rig = Rig::new();
+        rig.send(1, Op::Append(Append { identity, ..plain.clone() }));
+        rig.view.leader = Some(NEW);
+        assert_eq!(rig.tick(STALE_TICKS), [Failed(Unavailable::LeaderUnreachable)]);
+    }
 }
 
 #[test]

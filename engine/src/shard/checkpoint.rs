@@ -10,10 +10,13 @@
 
 pub(crate) mod delta;
 pub(crate) mod keyed_rows;
+mod keys;
 pub(crate) mod load;
 mod order;
 pub(crate) mod page;
 pub(crate) mod rows;
+
+use std::ops::Range;
 
 use bytes::Bytes;
 use model::planted_bugs::planted;
@@ -29,6 +32,7 @@ use crate::format::chunk_list::ChunkListEncoder;
 use crate::log::writer::LogEnd;
 use crate::log::{Lsn, SegmentNo};
 use crate::shard::checkpoint::keyed_rows::put_keyed_rows;
+use crate::shard::checkpoint::keys::put_keys;
 use crate::shard::checkpoint::rows::{put_basins, put_rows, put_tokens};
 use crate::shard::config::ShardConfig;
 use crate::shard::context::Context;
@@ -47,6 +51,8 @@ pub(crate) struct Checkpointer {
     phase: CheckpointPhase,
     /// The chunk lists as they were when the groups' rows were written.
     chunks: ChunkListEncoder,
+    /// The numbers of the idempotency keys that the groups had at that time, as far as they are not written yet.
+    keys: Vec<(GroupSlot, Range<u64>)>,
     /// The replay start of the checkpoint in progress.
     replay: LogEnd,
     /// The replay start of the active checkpoint: the oldest extent that was in flight when that checkpoint started.
@@ -90,7 +96,7 @@ enum CheckpointPhase {
     Rows(GroupSlot, usize),
     /// The keyed rows of this group after this key are next.
     KeyedRows(GroupSlot, Option<Bytes>),
-    /// The end piece is next.
+    /// The remaining idempotency keys are next, and then the end piece.
     End,
     /// The end piece has been written.
     Ended,
@@ -111,6 +117,7 @@ impl Checkpointer {
         Self {
             phase: CheckpointPhase::Idle,
             chunks: ChunkListEncoder::default(),
+            keys: Vec::new(),
             replay: LogEnd { end: Lsn(0), prev_lsn: Lsn(0), prev_header_crc: 0, epoch: 0 },
             active_replay_start: last_started,
             basins_index: 0,
@@ -305,7 +312,10 @@ impl Checkpointer {
             CheckpointPhase::KeyedRows(slot, after) => {
                 CheckpointPart::Bytes(self.encode_keyed_page(step.cx, step.groups, slot, after.as_deref()))
             }
-            CheckpointPhase::End => CheckpointPart::Bytes(self.encode_end(step.cx, step.log, step.groups)),
+            CheckpointPhase::End => CheckpointPart::Bytes(match self.keys.pop() {
+                Some((slot, wanted)) => self.encode_key_page(step.cx, &step.groups[slot], wanted),
+                None => self.encode_end(step.cx, step.log, step.groups),
+            }),
             CheckpointPhase::Ended => {
                 self.phase = CheckpointPhase::Committing;
                 CheckpointPart::Commit
@@ -365,7 +375,13 @@ impl Checkpointer {
         if !groups.tombstones.is_empty() {
             file.push(PieceKind::Tombstones, encode_tombstones(&groups.tombstones));
         }
+        self.keys.clear();
         for group in groups.iter().filter(|group| !groups.is_removed(group)) {
+            // A group without live keys still needs the number of its next one. A snapshot starts again without any.
+            let numbers = group.applied.keys.numbers();
+            if numbers.end > 0 && !group.is_partial {
+                self.keys.push((group.slot, numbers));
+            }
             let uploads = cx.config.has_tier.then(|| group.uploads.row().clone());
             let member = planted!(group.member_row(&cx.config.membership), ConfigurationNotInCheckpoint => None);
             file.push(PieceKind::Group, GroupRow { uploads, member, ..self.full_group_row(group) }.encode());
@@ -481,6 +497,17 @@ impl Checkpointer {
             Some(last) => CheckpointPhase::KeyedRows(slot, Some(last)),
             None => CheckpointPhase::rows_from(groups, groups[slot].next_id()),
         };
+        file.finish()
+    }
+
+    /// Encodes the first page of the `wanted` idempotency keys of a group.
+    fn encode_key_page(&mut self, cx: &mut Context, group: &Group, wanted: Range<u64>) -> Bytes {
+        let mut file = PieceWriter::continue_checkpoint(cx.feature_level);
+        let rest = put_keys(&mut cx.work, group, &mut file, wanted).expect("no snapshot starts during a checkpoint");
+        if !rest.is_empty() {
+            self.keys.push((group.slot, rest));
+        }
+        self.phase = CheckpointPhase::End;
         file.finish()
     }
 

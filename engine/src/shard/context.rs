@@ -19,6 +19,10 @@ pub(crate) struct Context {
     pub(crate) streams_max: u64,
     /// The allowed memory for the keyed rows of all data groups, in bytes.
     pub(crate) data_rows_bytes_max: usize,
+    /// The allowed memory for idempotency keys, in bytes.
+    pub(crate) keys_bytes_max: usize,
+    /// The number of further idempotency keys for which every holder has room.
+    pub(crate) unchecked_keys_count: usize,
     /// The number of segments that only cache the tier, as of the tier's last poll.
     pub(crate) evictable_segments_count: u64,
     pub(crate) stats: ShardStats,
@@ -40,6 +44,8 @@ impl Context {
         Self {
             streams_max: config.streams_max as u64,
             data_rows_bytes_max: config.keyed_rows_bytes_max,
+            keys_bytes_max: config.idempotency_keys_bytes_max,
+            unchecked_keys_count: 0,
             feature_level: config.feature_level,
             expected_level: FeatureLevel::BASE,
             config,

@@ -14,6 +14,7 @@ pub(crate) mod consumers;
 pub(crate) mod coordinator_host;
 mod early_ack;
 pub(crate) mod group;
+mod idempotency;
 pub(crate) mod keyed_rows;
 mod leases;
 mod lineage;
@@ -67,6 +68,7 @@ use crate::shard::log::stage::StagedOp;
 use crate::stream::base::NewBase;
 use crate::stream::index::{IndexEntry, TrimmedEntries};
 use crate::stream::op::{BatchOp, ControlOp};
+use crate::stream::repeat::Repeat;
 use crate::stream::state::{Lifecycle, Stream, seconds};
 
 /// The state of all groups of a shard.
@@ -211,6 +213,8 @@ impl Group {
             ControlOp::PutLease { held, generation, .. } => self.grant_lease(id, held, *generation),
             ControlOp::SetLease { lease, .. } => self.set_lease(id, lease.clone()),
             ControlOp::SetKeyRule { rule, .. } => streams.set_key_rule(id, *rule),
+            ControlOp::SetEpoch { epoch, .. } => streams.set_epoch(id, *epoch),
+            ControlOp::Repeat(repeat) => streams.record_repeat(repeat),
             ControlOp::SetAside { name, .. } => self.set_aside(id, name.clone(), &mut change),
             ControlOp::PurgeStream { .. } => self.remove_stream(id, &mut change),
             ControlOp::DropBasin { .. }
@@ -222,6 +226,7 @@ impl Group {
             | ControlOp::ChangeRows(_)
             | ControlOp::DropRows { .. }
             | ControlOp::ChangeConsumer(..)
+            | ControlOp::ChangeKeys(_)
             | ControlOp::Origin { .. }
             | ControlOp::Reconfigure(_) => {
                 unreachable!("operations on basins and tokens are applied elsewhere")
@@ -574,6 +579,10 @@ impl Groups {
                 self.groups[slot].change_consumer(index, *consumer, change);
                 ApplyEffects::default()
             }
+            ControlOp::ChangeKeys(change) => {
+                self.groups[slot].change_keys(change, None);
+                ApplyEffects::default()
+            }
             // An origin changes no state. It only identifies a forwarded append.
             ControlOp::Origin { .. } => ApplyEffects::default(),
             ControlOp::Reconfigure(configuration) => {
@@ -591,6 +600,8 @@ impl Groups {
             | ControlOp::SwitchBase { id, .. }
             | ControlOp::SetLease { id, .. }
             | ControlOp::SetKeyRule { id, .. }
+            | ControlOp::SetEpoch { id, .. }
+            | ControlOp::Repeat(Repeat { stream: id, .. })
             | ControlOp::SetAside { id, .. }
             | ControlOp::PutLease { id, .. } => self.groups[slot].apply_to_stream(*id, op, index),
             ControlOp::DropBasin { basin } => {

@@ -4,7 +4,7 @@
 //!
 //! ```text
 //! the state before the first missing extent                -> a catalog, if that is newer than the tier's
-//! later creations, reconfigurations and deletions          -> a note
+//! later creations, reconfigurations, epochs and deletions  -> a note
 //! all intact frames with live records that no chunk has    -> chunks
 //! the holes between those frames                           -> a chunk of `LOST` frames
 //! ```
@@ -252,6 +252,11 @@ fn apply(streams: &mut Streams, op: ControlOp) -> Vec<StreamId> {
     {
         stream.config = Arc::clone(config);
         vec![*id]
+    } else if let ControlOp::SetEpoch { id, epoch } = op
+        && let Some(stream) = streams.get_mut(&id)
+    {
+        stream.set_epoch(epoch);
+        vec![id]
     } else if let ControlOp::DeleteStream { id, at_ms } = op {
         streams.get_mut(&id).map(|stream| delete(stream, at_ms)).into_iter().collect()
     } else if let ControlOp::DropBasin { basin } = op {

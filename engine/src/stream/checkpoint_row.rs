@@ -6,7 +6,7 @@
 //!        | [c8 count u8 | (start u64 | end u64 | skipped u64)*] | [d0 skip times bytes] | [d8 lost ranges]
 //!        | [c0 count u16 | (consumer u64 | position u64 | generation u32 | since_s u32)*]
 //!        | [90 or 98 base link] | [88 producers bytes] | [80 lease] | [a8 writers] | [e0 key rule] | [e8 replaced end u64]
-//!        | [a0 original id u64] | [b8 holder u32] | cipher u8 | config | entries u32 | entry*
+//!        | [f0 epoch u64] | [a0 original id u64] | [b8 holder u32] | cipher u8 | config | entries u32 | entry*
 //!        | has cold u8 (0 or 1) | [cold]
 //! entry  first_seq_num u64 | first_timestamp u64 | lsn u64 | span_bytes u32 | last_arrived_s u32 | metered_bytes u32
 //!        | frames_bytes u32 | frames u32
@@ -16,7 +16,7 @@
 use coordinators::producers::Producers;
 use model::key_check::KeyRule;
 use model::planted_bugs::planted;
-use model::{BasinId, Feature, FeatureLevel, FencingToken, Position, StreamId, StreamName};
+use model::{BasinId, Epoch, Feature, FeatureLevel, FencingToken, Position, StreamId, StreamName};
 
 use crate::format::codec::{Malformed, Reader, Writer};
 use crate::format::lsn::{Lsn, SegmentNo};
@@ -76,6 +76,9 @@ fn put_row_with(w: &mut Writer, stream: &Stream, index: &StreamIndex, level: Fea
     }
     if stream.replaced_end > 0 {
         w.u8(HAS_REPLACED).u64(stream.replaced_end);
+    }
+    if let Some(epoch) = planted!(stream.epoch(), EpochNotInCheckpoint => None) {
+        w.u8(HAS_EPOCH).u64(epoch.get());
     }
     put_original_id(w, stream.stream_cipher().and_then(|cipher| cipher.original_id));
     put_holder(w, stream.holder);
@@ -146,6 +149,11 @@ pub(crate) fn get_row(r: &mut Reader<'_>) -> Result<Stream, Malformed> {
         r.u8()?;
         replaced_end = r.u64()?;
     }
+    let mut epoch = None;
+    if r.rest().first() == Some(&HAS_EPOCH) {
+        r.u8()?;
+        epoch = Some(Epoch::new(r.u64()?).ok_or(Malformed)?);
+    }
     let original_id = get_original_id(r)?;
     let holder = get_holder(r)?;
     let cipher = get_cipher(r)?;
@@ -186,6 +194,7 @@ pub(crate) fn get_row(r: &mut Reader<'_>) -> Result<Stream, Malformed> {
     stream.positions = positions;
     stream.lease = lease;
     stream.set_encryption(Encryption { original_id, key_rule });
+    stream.set_epoch(epoch);
     stream.producers = producers;
     stream.base = base;
     stream.writers = writers;
@@ -250,6 +259,8 @@ const HAS_WRITERS: u8 = 0xa8;
 const HAS_KEY_RULE: u8 = 0xe0;
 /// The marker byte that precedes the end of the replaced records, at the position of the cipher. It needs level 5.
 const HAS_REPLACED: u8 = 0xe8;
+/// The marker byte that precedes the epoch, at the position of the cipher. Only level 5 creates any.
+const HAS_EPOCH: u8 = 0xf0;
 
 /// Encodes and decodes a stream's row.
 #[cfg(test)]

@@ -52,11 +52,11 @@ impl Stream {
     }
 
     pub(crate) fn set_encryption(&mut self, encryption: Encryption) {
-        self.encryption = (encryption != Encryption::default()).then(|| Box::new(encryption));
+        self.change_protection(|protection| protection.encryption = encryption);
     }
 
     fn encryption(&self) -> Encryption {
-        self.encryption.as_deref().copied().unwrap_or_default()
+        self.protection.as_ref().map(|protection| protection.encryption).unwrap_or_default()
     }
 }
 

@@ -8,7 +8,7 @@ use model::config::{BasinConfig, Cipher, ResolvedStreamConfig, RetentionPolicy, 
 use model::consumer::ConsumerKey;
 use model::key_check::KeyRule;
 use model::writer::WriterTag;
-use model::{BasinId, BasinName, Command, Holder, NodeId, Position, StreamId, StreamName, TokenId};
+use model::{BasinId, BasinName, Command, Epoch, Holder, NodeId, Position, StreamId, StreamName, TokenId};
 use replication::membership::Configuration;
 use tiering::{Chunk, ChunkId};
 
@@ -17,12 +17,14 @@ use crate::format::chunk::{get_chunk, get_chunk_ids, put_chunk, put_chunk_ids};
 use crate::format::codec::{Malformed, Reader, Writer};
 use crate::format::keyed_rows::{RowChange, get_row_changes, put_row_changes};
 use crate::format::lineage::LineageOp;
+use crate::idempotency::op::KeyOp;
 use crate::stream::base::{BaseLink, NewBase};
 use crate::stream::config_codec::{get_resolved_config, get_stream_config, put_resolved_config, put_stream_config};
 use crate::stream::key_rule::{get_key_rule, put_key_rule};
 use crate::stream::lease::{Lease, LeaseGrant, get_lease_grant, put_lease_grant};
 use crate::stream::lost::{LostRange, get_lost, put_lost};
 use crate::stream::positions::ConsumerOp;
+use crate::stream::repeat::Repeat;
 use crate::stream::token_codec::{get_token, get_token_ids, put_token, put_token_ids};
 
 /// An appended batch of one stream, as described by its frame.
@@ -151,6 +153,17 @@ pub enum ControlOp {
         /// The new rule.
         rule: KeyRule,
     },
+    /// Raises a stream's epoch for the following batch, restores it, or clears it.
+    SetEpoch {
+        /// The stream.
+        id: StreamId,
+        /// The new epoch.
+        epoch: Option<Epoch>,
+    },
+    /// Uses up the batch number of a writer whose batch has repeated an idempotency key.
+    Repeat(Repeat),
+    /// Changes the group's idempotency keys.
+    ChangeKeys(KeyOp),
     /// Class shard: moves a stream, or a part of its base, to the lost-and-found basin.
     SetAside {
         /// The stream.
@@ -220,6 +233,8 @@ impl ControlOp {
             | Self::SwitchBase { id, .. }
             | Self::SetLease { id, .. }
             | Self::SetKeyRule { id, .. }
+            | Self::SetEpoch { id, .. }
+            | Self::Repeat(Repeat { stream: id, .. })
             | Self::SetAside { id, .. }
             | Self::PutLease { id, .. } => Some(*id),
             Self::DropBasin { .. }
@@ -231,6 +246,7 @@ impl ControlOp {
             | Self::ChangeRows(_)
             | Self::DropRows { .. }
             | Self::ChangeConsumer(..)
+            | Self::ChangeKeys(_)
             | Self::Origin { .. }
             | Self::Reconfigure(_) => None,
         }
@@ -256,12 +272,15 @@ impl ControlOp {
             | Self::PutLease { .. }
             | Self::SetLease { .. }
             | Self::SetKeyRule { .. }
+            | Self::SetEpoch { .. }
+            | Self::Repeat(_)
             | Self::SetAside { .. }
             | Self::PutBasin { .. }
             | Self::ChangeToken(_)
             | Self::ChangeChunks { .. }
             | Self::ChangeLineage(_)
             | Self::ChangeConsumer(..)
+            | Self::ChangeKeys(_)
             | Self::Origin { .. }
             | Self::Reconfigure(_) => false,
         }
@@ -270,7 +289,7 @@ impl ControlOp {
     /// Encodes the operation as the payload of a control frame.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let mut w = Writer::new();
+        let mut w = Writer::with_capacity(USUAL_OP_BYTES);
         match self {
             Self::CreateStream { id, basin, name, config, cipher, created_ms, request_key, holder } => {
                 w.u8(1).u64(id.0).u64(basin.0).bytes(name.as_str().as_bytes());
@@ -324,6 +343,11 @@ impl ControlOp {
             Self::ChangeLineage(change) => change.encode(w.u8(60)),
             Self::SetLease { id, lease } => lease.encode(w.u8(80).u64(id.0)),
             Self::SetKeyRule { id, rule } => put_key_rule(w.u8(81).u64(id.0), *rule),
+            Self::SetEpoch { id, epoch } => {
+                w.u8(100).u64(id.0).u64(epoch.map_or(0, Epoch::get));
+            }
+            Self::Repeat(repeat) => repeat.encode(w.u8(101)),
+            Self::ChangeKeys(change) => change.encode(w.u8(102)),
             Self::SetAside { id, name } => {
                 w.u8(85).u64(id.0).bytes(name.as_ref().map_or("", StreamName::as_str).as_bytes());
             }
@@ -400,6 +424,11 @@ impl ControlOp {
                 let name = Some(r.str()?).filter(|name| !name.is_empty()).map(StreamName::try_from);
                 Self::SetAside { id, name: name.transpose().map_err(|_| Malformed)? }
             }
+            100 => {
+                Self::SetEpoch { id: StreamId(r.u64()?), epoch: Epoch::from_field(r.u64()?).map_err(|_| Malformed)? }
+            }
+            101 => Self::Repeat(Repeat::decode(&mut r)?),
+            102 => Self::ChangeKeys(KeyOp::decode(&mut r)?),
             70 => Self::MarkLost { id: StreamId(r.u64()?), ranges: get_lost(&mut r)? },
             _ => return Err(Malformed),
         };
@@ -409,6 +438,9 @@ impl ControlOp {
 
 /// Maximum number of chunks in one merge.
 pub const MERGE_CHUNKS_MAX: usize = 8;
+
+/// Enough for the operations that accompany a batch.
+const USUAL_OP_BYTES: usize = 64;
 
 /// Writes a cipher as one byte.
 pub(crate) fn put_cipher(w: &mut Writer, cipher: Option<Cipher>) {
@@ -552,241 +584,5 @@ const HAS_DEFAULT_RETENTION: u8 = 0xa1;
 const ALLOWS_MULTIPLE_KEYS: u8 = 0xe0;
 
 #[cfg(test)]
-mod tests {
-    use model::key_check::KeyCheck;
-    use model::token::{ISSUERS_MAX, Issuer, ResourceSet};
-    use model::{AccessToken, Scope, SecretHash, TimestampingMode};
-
-    use super::*;
-    use crate::stream::base::largest_link;
-    use crate::stream::config_codec::tests::largest_config;
-
-    fn samples() -> Vec<ControlOp> {
-        let id = StreamId(7 << 32 | 3);
-        let config = StreamConfig {
-            storage_class: Some("native".into()),
-            retention: Some(RetentionPolicy::Infinite),
-            timestamping_mode: Some(TimestampingMode::Arrival),
-            timestamping_uncapped: Some(true),
-            delete_on_empty_min_age_secs: Some(9),
-            ..StreamConfig::default()
-        };
-        let resolved = Arc::new(config.resolve(&StreamConfig::default()));
-        let plain = Arc::new(ResolvedStreamConfig::default());
-        let info = BasinInfo {
-            id: BasinId(5),
-            name: BasinName::try_from("basin-name").expect("valid"),
-            config: BasinConfig {
-                default_stream_config: Some(config),
-                allow_multiple_keys: Some(true),
-                ..BasinConfig::default()
-            },
-            default_retention: RetentionPolicy::Infinite,
-            created_at_ms: 1,
-            deleted_at_ms: Some(2),
-            holder: Holder(6),
-        };
-        let bare = BasinInfo::new(info.id, info.name.clone(), 1);
-        let name = StreamName::try_from("a/b").expect("valid");
-        vec![
-            ControlOp::CreateStream {
-                id,
-                basin: BasinId(5),
-                name: name.clone(),
-                config: resolved.clone(),
-                cipher: Some(Cipher::Aes256Gcm),
-                created_ms: 8,
-                request_key: Some(1),
-                holder: Holder(6),
-            },
-            ControlOp::CreateStream {
-                id,
-                basin: BasinId(5),
-                name,
-                config: plain,
-                cipher: None,
-                created_ms: 8,
-                request_key: None,
-                holder: Holder::ANONYMOUS,
-            },
-            ControlOp::ConfigureStream { id, config: resolved },
-            ControlOp::ConfigureStream { id, config: largest_config().into() },
-            ControlOp::DeleteStream { id, at_ms: 3 },
-            ControlOp::PurgeStream { id },
-            ControlOp::CreateBase(NewBase {
-                id,
-                owner: StreamId(4),
-                basin: BasinId(5),
-                first_seq_num: 6,
-                created_ms: 7,
-            }),
-            ControlOp::SwitchBase { id, link: largest_link().into() },
-            ControlOp::SwitchBase {
-                id,
-                link: BaseLink { parts: largest_link().parts.split_off(47), unfinished: None, ..largest_link() }.into(),
-            },
-            ControlOp::TrimStream { id, up_to: 12 },
-            ControlOp::PreferTier { id, up_to: 13 },
-            ControlOp::MarkLost {
-                id,
-                ranges: vec![LostRange { seq_nums: 3..5, timestamp: 6, arrived_s: 7, aborted: None }],
-            },
-            ControlOp::ChangeLineage(LineageOp::NoteTrim(id)),
-            ControlOp::PutLease {
-                id,
-                held: LeaseGrant {
-                    holder: "a holder".try_into().expect("valid"),
-                    duration: 5000.try_into().expect("valid"),
-                },
-                generation: 3,
-            },
-            ControlOp::SetLease { id, lease: Lease { generation: 3, ..Lease::default() } },
-            ControlOp::SetAside { id, name: None },
-            ControlOp::SetAside { id, name: StreamName::try_from("standard/1/.2/s").ok() },
-            ControlOp::SetKeyRule { id, rule: KeyRule::First },
-            ControlOp::SetKeyRule { id, rule: KeyRule::Only(KeyCheck([7; 5])) },
-            ControlOp::DropBasin { basin: BasinId(5) },
-            ControlOp::PutBasin { info: Arc::new(info), request_key: None },
-            ControlOp::PutBasin { info: Arc::new(bare), request_key: Some(4) },
-            ControlOp::PurgeBasin { name: BasinName::try_from("basin-name").expect("valid") },
-            ControlOp::ChangeToken(TokenChange::Put(largest_token().into())),
-            ControlOp::ChangeToken(TokenChange::Put(
-                AccessToken::new(largest_token().id, SecretHash([3; 32]), Scope::all(), 2).into(),
-            )),
-            ControlOp::ChangeToken(TokenChange::Removed(largest_token().id)),
-            ControlOp::ChangeToken(TokenChange::RemovedAll([largest_token().id, largest_token().id].into())),
-            ControlOp::ChangeChunks { put: None, up_to: 7, removed: vec![] },
-            ControlOp::ChangeChunks {
-                put: None,
-                up_to: 0,
-                removed: vec![ChunkId { term: 3, number: 4 }; MERGE_CHUNKS_MAX],
-            },
-            ControlOp::ChangeChunks {
-                put: Some(Chunk {
-                    id: ChunkId { term: 3, number: 4 },
-                    bytes: 1 << 40,
-                    frames_bytes: 1 << 30,
-                    tail_bytes: 64,
-                    arrived_s: (5, 6),
-                }),
-                up_to: 8,
-                removed: vec![ChunkId { term: 3, number: 4 }; MERGE_CHUNKS_MAX],
-            },
-        ]
-    }
-
-    fn consumer_samples() -> [ControlOp; 6] {
-        let consumer = ConsumerKey { basin: BasinId(5), id: model::consumer::ConsumerId(6) };
-        let prefix = model::NamePrefix::of_stream("a/").expect("valid");
-        let installation =
-            crate::consumers::Installation::new(model::consumer::InstallState::Scanning, prefix, Holder(7));
-        let position = model::consumer::StreamPosition { stream: StreamId(1), seq_num: 9, generation: 2, since_s: 3 };
-        let changes = [
-            ConsumerOp::Install(installation.clone()),
-            ConsumerOp::Update(Some(crate::consumers::Installation {
-                trimmed_records: 4,
-                seek_claim: 8,
-                ..installation
-            })),
-            ConsumerOp::Update(None),
-            ConsumerOp::Rewind(vec![StreamId(1), StreamId(2)]),
-            ConsumerOp::Commit(vec![position]),
-            ConsumerOp::Seek(vec![position]),
-        ];
-        changes.map(|change| ControlOp::ChangeConsumer(consumer, change))
-    }
-
-    fn largest_token() -> AccessToken {
-        let prefix = |bytes: usize| Some(ResourceSet::Prefix("x".repeat(bytes).into()));
-        AccessToken {
-            id: TokenId::try_from("i".repeat(96).as_str()).expect("valid"),
-            secret: SecretHash([3; 32]),
-            expires_at_ms: Some(1),
-            auto_prefix_streams: true,
-            scope: Scope {
-                basins: prefix(48),
-                streams: prefix(512),
-                access_tokens: prefix(96),
-                groups: prefix(255),
-                transactional_ids: prefix(255),
-                consumers: prefix(128),
-                ops: model::Operations::ALL,
-                ..Scope::default()
-            },
-            expires_sub_ns: 7,
-            created_at_ms: 2,
-            scram: Some(Box::new(model::token::ScramVerifier { sha256: [4; 64], sha512: [5; 128] })),
-            network_policy: Some(format!("{}.{:016x}", "p".repeat(48), 7).parse().expect("valid")),
-            issuer: Holder(6),
-            issued_by: Some(vec![
-                Issuer {
-                    id: TokenId::try_from("j".repeat(96).as_str()).expect("valid"),
-                    created_at_ms: 1
-                };
-                ISSUERS_MAX
-            ]),
-        }
-    }
-
-    #[test]
-    fn the_largest_token_and_a_removal_fit_in_the_space_that_an_issue_reserves() {
-        let changes = [TokenChange::Removed(largest_token().id), TokenChange::Put(largest_token().into())];
-        let headers_bytes = 2 * crate::format::frame::FRAME_HEADER_BYTES;
-        let bytes = changes.map(|change| ControlOp::ChangeToken(change).encode().len() + headers_bytes);
-        assert!(bytes[0] + bytes[1] <= 4 * crate::shard::CONTROL_BYTES_MAX, "{bytes:?}");
-    }
-
-    #[test]
-    fn the_largest_stream_fits_in_a_control_frame() {
-        let op = ControlOp::CreateStream {
-            id: StreamId(1),
-            basin: BasinId(1),
-            name: StreamName::try_from("n".repeat(model::limits::STREAM_NAME_BYTES_MAX).as_str()).expect("valid"),
-            config: largest_config().into(),
-            cipher: None,
-            created_ms: 1,
-            request_key: Some(1),
-            holder: Holder(6),
-        };
-        let bytes = op.encode().len();
-        assert!(bytes <= crate::shard::CONTROL_BYTES_MAX - 2 * crate::format::frame::FRAME_HEADER_BYTES, "{bytes}");
-    }
-
-    #[test]
-    fn the_largest_encrypted_stream_fits_in_a_control_frame_with_its_key_rules() {
-        let id = StreamId(1);
-        let mut config = largest_config();
-        config.compaction = None;
-        config.partition = None;
-        let create = ControlOp::CreateStream {
-            id,
-            basin: BasinId(1),
-            name: StreamName::try_from("n".repeat(model::limits::STREAM_NAME_BYTES_MAX).as_str()).expect("valid"),
-            config: config.into(),
-            cipher: Some(Cipher::Aegis256),
-            created_ms: 1,
-            request_key: Some(1),
-            holder: Holder(6),
-        };
-        let rules = [KeyRule::First, KeyRule::Only(KeyCheck([7; 5]))].map(|rule| ControlOp::SetKeyRule { id, rule });
-        let bytes: usize = rules.iter().chain([&create]).map(|op| op.encode().len()).sum();
-        assert!(bytes <= crate::shard::CONTROL_BYTES_MAX - 4 * crate::format::frame::FRAME_HEADER_BYTES, "{bytes}");
-    }
-
-    #[test]
-    fn the_largest_link_fits_in_a_control_frame() {
-        let bytes = ControlOp::SwitchBase { id: StreamId(1), link: largest_link().into() }.encode().len();
-        assert!(bytes <= crate::shard::SWITCH_BYTES_MAX - 2 * crate::format::frame::FRAME_HEADER_BYTES, "{bytes}");
-    }
-
-    #[test]
-    fn every_operation_round_trips_and_truncation_is_rejected() {
-        for op in samples().into_iter().chain(consumer_samples()) {
-            let bytes = op.encode();
-            assert_eq!(ControlOp::decode(&bytes), Ok(op));
-            for len in 0..bytes.len() {
-                assert_eq!(ControlOp::decode(&bytes[..len]), Err(Malformed));
-            }
-        }
-    }
-}
+#[path = "op_tests.rs"]
+mod tests;

@@ -17,10 +17,11 @@ use hashbrown::HashMap;
 use model::config::ResolvedStreamConfig;
 use model::key_check::KeyRule;
 use model::planted_bugs::planted;
-use model::{BasinId, Command, FencingToken, Position, StreamId, StreamName};
+use model::{BasinId, Command, Epoch, FencingToken, Position, StreamId, StreamName};
 
 use crate::stream::lease::Lease;
 use crate::stream::op::BatchOp;
+use crate::stream::repeat::Repeat;
 use crate::stream::state::{Lifecycle, Stream, seconds};
 use crate::stream::table::{StreamTable, slot_of, stream_id};
 use crate::stream::writers::{StagedBatch, StoredBatch};
@@ -53,9 +54,10 @@ pub(crate) struct PendingStream {
     config: Option<Arc<ResolvedStreamConfig>>,
     lease: Option<Box<Lease>>,
     key_rule: Option<KeyRule>,
+    epoch: Option<Option<Epoch>>,
     /// The staged batches of idempotent producers and markers, in order. The first ones may already be applied.
     events: VecDeque<ProducerEvent>,
-    /// The same for the batches of idempotent writers.
+    /// The staged batches of idempotent writers, in order.
     written: VecDeque<StagedBatch>,
     is_deleted: bool,
     /// True if a pending entry handles the stream's deadline, by expiring records or purging the stream.
@@ -72,6 +74,7 @@ impl PendingStream {
             config: None,
             lease: None,
             key_rule: None,
+            epoch: None,
             events: VecDeque::new(),
             written: VecDeque::new(),
             is_deleted: false,
@@ -150,6 +153,12 @@ impl<'a> StreamView<'a> {
         pending.unwrap_or_else(|| self.applied.key_rule())
     }
 
+    /// Returns the epoch against which appends are checked.
+    pub(crate) fn epoch(&self) -> Option<Epoch> {
+        let pending = planted!(self.pending.and_then(|pending| pending.epoch), PendingEpochIgnored => None);
+        pending.unwrap_or_else(|| self.applied.epoch())
+    }
+
     /// Returns the batches of idempotent producers and the markers that are staged but not yet applied, in order.
     pub(crate) fn pending_events(&self) -> impl Iterator<Item = &'a ProducerEvent> + Clone + use<'a> {
         let tail = planted!(self.applied.tail.seq_num, PendingBatchesIgnored => u64::MAX);
@@ -158,9 +167,7 @@ impl<'a> StreamView<'a> {
 
     /// Returns the batches of idempotent writers that are staged but not yet applied, newest first.
     pub(crate) fn staged_batches(&self) -> impl Iterator<Item = StagedBatch> + use<'a> {
-        let tail = self.applied.tail.seq_num;
-        let newest_first = self.pending.into_iter().flat_map(|pending| pending.written.iter().rev().copied());
-        newest_first.take_while(move |batch| batch.stored.first.seq_num >= tail)
+        self.pending.into_iter().flat_map(|pending| pending.written.iter().rev().copied())
     }
 
     /// Returns whether readers and listings may see the stream.
@@ -290,11 +297,7 @@ impl PendingStreams {
             pending.events.push_back(event);
         }
         if let Some(tag) = op.writer {
-            let tail = streams.get(op.stream).map_or(0, |stream| stream.tail.seq_num);
-            while pending.written.front().is_some_and(|earlier| earlier.stored.first.seq_num < tail) {
-                pending.written.pop_front();
-            }
-            pending.written.push_back(StagedBatch { tag, stored: StoredBatch::new(tag, op) });
+            pending.written.push_back(StagedBatch { index, tag, stored: StoredBatch::new(tag, op.first..op.end) });
         }
         if op.commands.is_empty() {
             return;
@@ -339,6 +342,17 @@ impl PendingStreams {
         self.touch(streams, id, index).key_rule = Some(rule);
     }
 
+    /// Stages a new epoch, or its removal.
+    pub(crate) fn set_epoch(&mut self, streams: &StreamTable, id: StreamId, epoch: Option<Epoch>, index: u64) {
+        self.touch(streams, id, index).epoch = Some(epoch);
+    }
+
+    /// Stages a writer's batch that has repeated an idempotency key.
+    pub(crate) fn repeat(&mut self, streams: &StreamTable, repeat: &Repeat, index: u64) {
+        let staged = StagedBatch { index, tag: repeat.tag, stored: StoredBatch::of_repeat(repeat) };
+        self.touch(streams, repeat.stream, index).written.push_back(staged);
+    }
+
     /// Stages the deletion of a stream.
     pub(crate) fn delete(&mut self, streams: &StreamTable, id: StreamId, index: u64) {
         self.touch(streams, id, index).is_deleted = true;
@@ -376,11 +390,15 @@ impl PendingStreams {
     /// Records that entry `index` has been applied to a stream. Removes the stream from the overlay if no later entry
     /// modifies it.
     pub(crate) fn on_applied(&mut self, id: StreamId, index: u64) {
-        if let hashbrown::hash_map::Entry::Occupied(pending) = self.streams.entry(id)
-            && pending.get().last_index <= index
-        {
+        let hashbrown::hash_map::Entry::Occupied(mut pending) = self.streams.entry(id) else { return };
+        if pending.get().last_index <= index {
             assert!(pending.get().created_stream.is_none(), "a creation is applied before later changes to the stream");
             pending.remove();
+        } else {
+            let written = &mut pending.get_mut().written;
+            while written.front().is_some_and(|batch| batch.index <= index) {
+                written.pop_front();
+            }
         }
     }
 

@@ -9,7 +9,7 @@ use model::config::{Cipher, ResolvedStreamConfig};
 use model::consumer::ConsumerId;
 use model::key_check::KeyRule;
 use model::planted_bugs::planted;
-use model::{BasinId, Command, Feature, FeatureLevel, FencingToken, Holder, Position, StreamId, StreamName};
+use model::{BasinId, Command, Epoch, Feature, FeatureLevel, FencingToken, Holder, Position, StreamId, StreamName};
 
 use crate::event::StreamInfo;
 use crate::stream::base::{BaseLink, NewBase};
@@ -93,12 +93,19 @@ pub struct Stream {
     pub is_base: bool,
     /// The cipher with which records are encrypted, if any.
     pub cipher: Option<Cipher>,
-    /// The other parameters of the encryption, unless they are the defaults.
-    pub encryption: Option<Box<Encryption>>,
+    /// The other parameters of the encryption and the epoch, unless they are the defaults.
+    pub protection: Option<Box<Protection>>,
     /// The lifecycle state.
     pub lifecycle: Lifecycle,
     /// The holder that created the stream. It must not change while the stream is in a table.
     pub holder: Holder,
+}
+
+/// The state that keeps wrong writers out of a stream. Most streams have none, and do not allocate it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Protection {
+    pub(super) encryption: Encryption,
+    epoch: Option<Epoch>,
 }
 
 impl Stream {
@@ -138,7 +145,7 @@ impl Stream {
             positions: None,
             base: None,
             cipher: None,
-            encryption: None,
+            protection: None,
             lifecycle: Lifecycle::Active,
             holder: Holder::ANONYMOUS,
         }
@@ -169,12 +176,29 @@ impl Stream {
         }
     }
 
-    /// Returns the lowest feature level whose rows can hold the stream's key rule, lease and replaced records.
+    /// Returns the highest epoch of the stream's appends, unless it was cleared.
+    #[must_use]
+    pub fn epoch(&self) -> Option<Epoch> {
+        self.protection.as_ref()?.epoch
+    }
+
+    pub(crate) fn set_epoch(&mut self, epoch: Option<Epoch>) {
+        self.change_protection(|protection| protection.epoch = epoch);
+    }
+
+    pub(super) fn change_protection(&mut self, change: impl FnOnce(&mut Protection)) {
+        let mut protection = self.protection.as_deref().copied().unwrap_or_default();
+        change(&mut protection);
+        self.protection = (protection != Protection::default()).then(|| Box::new(protection));
+    }
+
+    /// Returns the lowest feature level whose rows can hold the stream's key rule, epoch, lease and replaced records.
     pub(crate) fn required_level(&self) -> FeatureLevel {
         let level_if = |is_used: bool, feature: Feature| if is_used { feature.level() } else { FeatureLevel::BASE };
         let has_expired = self.lease.as_ref().is_some_and(|lease| lease.has_expired);
         level_if(has_expired, Feature::ExclusiveLeases)
             .max(level_if(self.key_rule() != KeyRule::Any, Feature::KeyChecks))
+            .max(level_if(self.epoch().is_some(), Feature::Epochs))
             .max(level_if(self.replaced_end > 0, Feature::ReplacedRecords))
     }
 

@@ -10,8 +10,12 @@
 //! ```text
 //! writers  forgotten_below u64 | count u32 | writer*, ordered by ID
 //! writer   id u64 | active_s u32 | last_num u32 | first_unacknowledged u32 | count u8 | batch*, oldest first
-//! batch    first seq_num u64 | first timestamp u64 | last timestamp u64 | records u32 | fingerprint u32
+//!          | [tail u64, if the last batch is a repeat]
+//! batch    first seq_num u64 | first timestamp u64 | last timestamp u64 | records u32
+//!          | fingerprint u32, whose top bit marks the repeat of an idempotency key
 //! ```
+
+use std::ops::Range;
 
 use model::planted_bugs::planted;
 use model::writer::{AppendWriter, UNACKNOWLEDGED_MAX, WriterTag};
@@ -19,7 +23,7 @@ use model::{Position, Rejected};
 use smallvec::SmallVec;
 
 use crate::format::codec::{Malformed, Reader, Writer};
-use crate::stream::op::BatchOp;
+use crate::stream::repeat::Repeat;
 
 /// The writers of one stream.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -37,12 +41,15 @@ pub(crate) struct StoredBatch {
     pub(crate) first: Position,
     last_timestamp: u64,
     records_count: u32,
+    /// The 26 bits of the writer's tag, and [`IS_REPEAT`].
     fingerprint: u32,
 }
 
 /// A batch of a writer that the leader has staged.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct StagedBatch {
+    /// The index of its entry.
+    pub(crate) index: u64,
     pub(crate) tag: WriterTag,
     pub(crate) stored: StoredBatch,
 }
@@ -64,6 +71,8 @@ struct WriterState {
     last_num: u32,
     /// The client has the acknowledgements of the batches before this one.
     first_unacknowledged: u32,
+    /// The stream's tail after the last batch. That batch ends earlier if it is a repeat.
+    end_seq_num: u64,
     /// The batches up to `last_num`. It is never empty. It starts after `first_unacknowledged` if this replica has
     /// evicted the writer in between, and the leader has not.
     batches: SmallVec<StoredBatch, 1>,
@@ -113,7 +122,7 @@ impl Writers {
         }
         let original = staged.find(|batch| batch.tag.batch_num() == num).map(|batch| batch.stored);
         match original.or_else(|| known?.batch(num)) {
-            Some(original) if original.fingerprint == tag.fingerprint() => Ok(Some(original)),
+            Some(original) if original.fingerprint & !IS_REPEAT == tag.fingerprint() => Ok(Some(original)),
             Some(_) => Err(conflict(tag, "was stored with other records")),
             None => Err(Rejected::OutcomeUnknown),
         }
@@ -151,26 +160,33 @@ impl Writers {
     }
 
     /// Records an applied batch, and forgets the batches that it reports as acknowledged. Returns the writer's summary
-    /// before and after.
-    pub(crate) fn record(&mut self, tag: WriterTag, op: &BatchOp) -> (Option<WriterSummary>, WriterSummary) {
+    /// before and after. `tail` is the stream's tail without this batch.
+    pub(crate) fn record(
+        &mut self,
+        tag: WriterTag,
+        stored: StoredBatch,
+        tail: u64,
+        arrived_s: u32,
+    ) -> (Option<WriterSummary>, WriterSummary) {
         let found = self.position(tag.id());
         let before = found.ok().map(|at| self.list[at].summary());
         let at = found.unwrap_or_else(|at| self.insert(at, tag.id()));
         let writer = &mut self.list[at];
         if writer.last_num.checked_add(1) != Some(tag.batch_num()) {
             // The writer is new here, or the leader had evicted it and its ID is in use again.
-            self.forgotten_below = self.forgotten_below.max(writer.end_seq_num());
+            self.forgotten_below = self.forgotten_below.max(writer.end_seq_num);
             writer.batches.clear();
         }
         let unacknowledged = (tag.batch_num() - tag.first_unacknowledged()) as usize;
         writer.batches.drain(..writer.batches.len().saturating_sub(unacknowledged));
-        writer.batches.push(StoredBatch::new(tag, op));
+        writer.batches.push(stored);
         if writer.batches.capacity() > SPARE_FACTOR * writer.batches.len() {
             writer.batches.shrink_to_fit();
         }
         writer.last_num = tag.batch_num();
         writer.first_unacknowledged = tag.first_unacknowledged();
-        writer.active_s = writer.active_s.max(op.arrived_s);
+        writer.end_seq_num = stored.end().seq_num.max(tail);
+        writer.active_s = writer.active_s.max(arrived_s);
         (before, writer.summary())
     }
 
@@ -178,7 +194,7 @@ impl Writers {
     pub(crate) fn evict(&mut self, id: u64) -> Option<WriterSummary> {
         let at = self.position(id).ok()?;
         let writer = self.list.remove(at);
-        self.forgotten_below = planted!(self.forgotten_below.max(writer.end_seq_num()), EvictionLeavesNoTrace => 0);
+        self.forgotten_below = planted!(self.forgotten_below.max(writer.end_seq_num), EvictionLeavesNoTrace => 0);
         if self.list.capacity() > SPARE_FACTOR * self.list.len() {
             self.list.shrink_to_fit();
         }
@@ -192,7 +208,7 @@ impl Writers {
 
     /// Returns the ID of the writer whose last batch is the oldest.
     pub(crate) fn idlest(&self) -> Option<u64> {
-        self.list.iter().min_by_key(|writer| writer.end_seq_num()).map(|writer| writer.id)
+        self.list.iter().min_by_key(|writer| writer.end_seq_num).map(|writer| writer.id)
     }
 
     /// Returns the summary of each writer.
@@ -209,6 +225,9 @@ impl Writers {
             for batch in &writer.batches {
                 w.u64(batch.first.seq_num).u64(batch.first.timestamp).u64(batch.last_timestamp);
                 w.u32(batch.records_count).u32(batch.fingerprint);
+            }
+            if writer.batches.last().is_some_and(StoredBatch::is_repeat) {
+                w.u64(writer.end_seq_num);
             }
         }
     }
@@ -236,7 +255,8 @@ impl Writers {
             self.list.reserve_exact(1);
         }
         let batches = SmallVec::new();
-        self.list.insert(at, WriterState { id, active_s: 0, last_num: 0, first_unacknowledged: 0, batches });
+        let writer = WriterState { id, active_s: 0, last_num: 0, first_unacknowledged: 0, end_seq_num: 0, batches };
+        self.list.insert(at, writer);
         at
     }
 }
@@ -244,10 +264,6 @@ impl Writers {
 impl WriterState {
     fn batch(&self, num: u32) -> Option<StoredBatch> {
         self.batches.iter().rev().nth(self.last_num.checked_sub(num)? as usize).copied()
-    }
-
-    fn end_seq_num(&self) -> u64 {
-        self.batches.last().map_or(0, |last| last.end().seq_num)
     }
 
     fn summary(&self) -> WriterSummary {
@@ -263,21 +279,35 @@ impl WriterState {
         if !(1..=UNACKNOWLEDGED_MAX + 1).contains(&u32::from(count)) {
             return Err(Malformed);
         }
-        let mut batches = SmallVec::with_capacity(count.into());
+        let mut batches = SmallVec::<StoredBatch, 1>::with_capacity(count.into());
         for _ in 0..count {
             let first = Position { seq_num: r.u64()?, timestamp: r.u64()? };
             let batch = StoredBatch { first, last_timestamp: r.u64()?, records_count: r.u32()?, fingerprint: r.u32()? };
             first.seq_num.checked_add(batch.records_count.into()).ok_or(Malformed)?;
             batches.push(batch);
         }
-        Ok(Self { id, active_s, last_num, first_unacknowledged, batches })
+        let last = batches.last().ok_or(Malformed)?;
+        let end_seq_num = if last.is_repeat() { r.u64()? } else { last.end().seq_num };
+        Ok(Self { id, active_s, last_num, first_unacknowledged, end_seq_num, batches })
     }
 }
 
 impl StoredBatch {
-    pub(crate) fn new(tag: WriterTag, op: &BatchOp) -> Self {
-        let records_count = u32::try_from(op.end.seq_num - op.first.seq_num).expect("a frame counts in 32 bits");
-        Self { first: op.first, last_timestamp: op.end.timestamp, records_count, fingerprint: tag.fingerprint() }
+    /// Returns a batch that its writer has stored. The end of `positions` has the timestamp of the last record.
+    pub(crate) fn new(tag: WriterTag, positions: Range<Position>) -> Self {
+        let Range { start, end } = positions;
+        let records_count = u32::try_from(end.seq_num - start.seq_num).expect("a frame counts in 32 bits");
+        Self { first: start, last_timestamp: end.timestamp, records_count, fingerprint: tag.fingerprint() }
+    }
+
+    /// Returns a batch that an earlier append with the same idempotency key has stored.
+    pub(crate) fn of_repeat(repeat: &Repeat) -> Self {
+        let stored = Self::new(repeat.tag, repeat.positions.clone());
+        Self { fingerprint: stored.fingerprint | IS_REPEAT, ..stored }
+    }
+
+    pub(crate) const fn is_repeat(&self) -> bool {
+        self.fingerprint & IS_REPEAT != 0
     }
 
     /// Returns the sequence number after the last record, with the last record's timestamp.
@@ -290,5 +320,7 @@ fn conflict(tag: WriterTag, reason: &str) -> Rejected {
     Rejected::WriterConflict(format!("batch {} of writer {} {reason}", tag.batch_num(), tag.id()))
 }
 
+/// The bit of a stored fingerprint that marks a repeat. Only feature level 5 sets it.
+const IS_REPEAT: u32 = 1 << 31;
 /// A list is shrunk when its capacity exceeds this multiple of its length, so that memory follows the counted batches.
 const SPARE_FACTOR: usize = 4;

@@ -37,6 +37,8 @@ pub enum PieceKind {
     PendingUploads = 22,
     /// The segments that may hold deleted data.
     DeletionTimes = 23,
+    /// Idempotency keys of a group.
+    IdempotencyKeys = 46,
     /// The feature level of a catalog. No checkpoint has this piece.
     FeatureLevel = 30,
     /// Marks a catalog as a delta. Only a delta has this and the following kinds.
@@ -69,6 +71,7 @@ impl PieceKind {
             31 => Self::Delta,
             32 => Self::ChunkChanges,
             33 => Self::VacantSlots,
+            46 => Self::IdempotencyKeys,
             _ => return None,
         })
     }

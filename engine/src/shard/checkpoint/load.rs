@@ -14,6 +14,8 @@ use crate::format::checkpoint::{
 };
 use crate::format::chunk::get_chunks;
 use crate::format::codec::{Malformed, Reader};
+use crate::idempotency::page::KeyPage;
+use crate::idempotency::table::KeyTable;
 use crate::keyed_rows::KeyedRows;
 use crate::log::writer::LogEnd;
 use crate::log::{Geometry, Lsn, SegmentNo};
@@ -50,6 +52,7 @@ pub(crate) struct LoadedCheckpoint {
     /// True if those times were stored before feature level 5, which the form of their checksum shows.
     pub(crate) has_unfinalized_times: bool,
     pub(crate) keyed_rows: BTreeMap<GroupId, KeyedRows>,
+    pub(crate) keys: BTreeMap<GroupId, KeyTable>,
 }
 
 impl LoadedCheckpoint {
@@ -92,6 +95,10 @@ impl LoadedCheckpoint {
             PieceKind::KeyedRows => {
                 let (group, rows) = decode_whole(payload, get_keyed_rows)?;
                 self.keyed_rows.entry(group).or_default().apply(&rows);
+            }
+            PieceKind::IdempotencyKeys => {
+                let page = decode_whole(payload, KeyPage::decode)?;
+                self.keys.entry(page.group).or_default().install(page);
             }
             PieceKind::Tombstones => self.tombstones = decode_tombstones(payload)?,
             PieceKind::PendingUploads => self.pending_uploads = Some(PendingUploads::decode(payload)?),
@@ -156,6 +163,7 @@ pub(crate) fn load(bytes: &[u8], expected: (u128, ShardId, u64)) -> Result<Loade
         deletion_times: None,
         has_unfinalized_times: false,
         keyed_rows: BTreeMap::new(),
+        keys: BTreeMap::new(),
     };
     let mut order = PieceOrder::default();
     while !r.is_empty() {

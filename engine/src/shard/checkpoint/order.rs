@@ -37,7 +37,11 @@ impl PieceOrder {
             PieceKind::Tombstones => (Section::Tombstones, true),
             PieceKind::Group | PieceKind::Tiered => (Section::Groups, false),
             PieceKind::TieredSegments | PieceKind::PendingUploads | PieceKind::DeletionTimes => (Section::Groups, true),
-            PieceKind::Basins | PieceKind::Tokens | PieceKind::Rows | PieceKind::KeyedRows => (Section::Rows, false),
+            PieceKind::Basins
+            | PieceKind::Tokens
+            | PieceKind::Rows
+            | PieceKind::KeyedRows
+            | PieceKind::IdempotencyKeys => (Section::Rows, false),
             PieceKind::End => (Section::End, true),
             PieceKind::FeatureLevel | PieceKind::Delta | PieceKind::ChunkChanges | PieceKind::VacantSlots => {
                 return Err(Malformed);

@@ -7,6 +7,7 @@ use crate::event::{BasinInfo, TokenChange};
 use crate::format::checkpoint::{GroupRow, PieceKind, next_piece};
 use crate::format::codec::{Malformed, Reader};
 use crate::format::keyed_rows::RowChange;
+use crate::idempotency::page::KeyPage;
 use crate::shard::checkpoint::keyed_rows::get_keyed_rows;
 use crate::shard::checkpoint::load::{get_basin_rows, get_rows, get_tiered, get_tokens};
 use crate::stream::state::Stream;
@@ -23,6 +24,7 @@ pub(crate) struct SnapshotPage {
     pub(crate) tokens: Vec<TokenChange>,
     pub(crate) rows: Vec<(u64, Box<Stream>)>,
     pub(crate) keyed_rows: Vec<RowChange>,
+    pub(crate) keys: Option<KeyPage>,
     pub(crate) tiered_up_to: u64,
     pub(crate) chunks: Vec<Chunk>,
 }
@@ -50,6 +52,9 @@ impl SnapshotPage {
             } else if kind == PieceKind::KeyedRows as u8 {
                 let (row_group, rows) = get_keyed_rows(&mut p)?;
                 page.keyed_rows.extend((row_group == group).then_some(rows).ok_or(Malformed)?);
+            } else if kind == PieceKind::IdempotencyKeys as u8 {
+                let keys = KeyPage::decode(&mut p)?;
+                page.keys = Some((keys.group == group).then_some(keys).ok_or(Malformed)?);
             } else if kind == PieceKind::Rows as u8 {
                 let mut rows = Vec::new();
                 get_rows(&mut p, &mut rows)?;

@@ -14,6 +14,7 @@ use crate::format::peer::SnapshotCursor;
 use crate::metadata::Basin;
 use crate::shard::checkpoint::Checkpointer;
 use crate::shard::checkpoint::keyed_rows::put_keyed_rows;
+use crate::shard::checkpoint::keys::put_keys;
 use crate::shard::context::Context;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
@@ -49,6 +50,11 @@ impl Checkpointer {
                         || first_rows(groups[slot].id, false),
                         |last| SnapshotCursor::KeyedRows(Some(last)),
                     ))
+                }
+                SnapshotCursor::Keys(wanted) => {
+                    let rest = put_keys(&mut cx.work, &groups[slot], &mut file, wanted.clone())?;
+                    // The receiver may have keyed rows to remove, even if this replica has none.
+                    Some(if rest.is_empty() { SnapshotCursor::KeyedRows(None) } else { SnapshotCursor::Keys(rest) })
                 }
                 SnapshotCursor::Basins(after) if is_metadata => {
                     let as_of = groups[slot].metadata_as_of();

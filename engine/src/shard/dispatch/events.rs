@@ -432,7 +432,8 @@ impl Dispatcher {
 pub(super) fn log_bytes_max(groups: &Groups, op: &Op) -> usize {
     match op {
         Op::Append(append) => {
-            append.batch.stored_bytes_max() + (1 + append.origin.is_some() as usize) * CONTROL_BYTES_MAX
+            let has_further_ops = append.origin.is_some() || append.key().is_some() || append.epoch().is_some();
+            append.batch.stored_bytes_max() + (1 + usize::from(has_further_ops)) * CONTROL_BYTES_MAX
         }
         Op::Compaction(request) => compaction_bytes_max(request),
         Op::Restore(request) => restore_bytes_max(&request.action),

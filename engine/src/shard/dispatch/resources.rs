@@ -2,6 +2,7 @@
 //! streams, leases, access tokens and network policies.
 
 mod control;
+mod epoch;
 mod lease;
 mod network_policies;
 mod partition;

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use table::TableId;
 
 use crate::format::codec::{Reader, Writer};
+use crate::idempotency::KEY_BYTES;
 use crate::log::SegmentNo;
 use crate::shard::groups::group::Group;
 use crate::shard::log::space::cleaner_reserve_bytes;
@@ -71,6 +72,8 @@ impl Shard {
             compacted_groups_count: led.clone().filter(|streams| streams.has_compacted()).count() as u64,
             oldest_transaction_s: led.filter_map(StreamTable::oldest_transaction_s).min(),
             writers_count: self.groups.iter().map(|group| group.applied.streams.writers_count() as u64).sum(),
+            idempotency_keys_count: self.groups.keys_count() as u64,
+            idempotency_keys_bytes: (self.groups.keys_count() * KEY_BYTES) as u64,
             streams_count: self.groups.streams_count() as u64,
             has_set_aside_streams: self.cx.config.class_group().is_some()
                 && self.groups.iter().any(|it| it.applied.streams.basin_streams_count(model::lost_found::BASIN_ID) > 0),

@@ -65,6 +65,7 @@ impl Dispatcher {
         self.advance_replica_changes(step);
         self.process_due_streams(step);
         Self::evict_idle_writers(step);
+        self.expire_keys(step);
         self.tick_coordinators(step);
         step.groups.update_reservations();
         self.advance_consumers(step);
@@ -243,11 +244,13 @@ impl Dispatcher {
             let wait_ms = (u64::from(at_s) * 1000).saturating_sub(step.now.wall_ms);
             step.now.mono_us + wait_ms.clamp(DUE_PAUSE_MS, CLOCK_CHECK_MS) * 1000
         });
+        let keys_us = if is_sooner_anyway { None } else { Self::next_key_expiry_us(step) };
         let has_removals = step.groups.has_pending_removals() || self.changes.next_with_work(step.groups).is_some();
         let removal_us = has_removals.then_some(step.now.mono_us + REMOVAL_PAUSE_US);
         self.timer.work_at_us = earliest(&[
             self.timer.work_at_us,
             deadline_us,
+            keys_us,
             removal_us,
             self.has_ready_work(step).then_some(step.now.mono_us),
             step.groups.row_schedule.next_us(step.now.mono_us),

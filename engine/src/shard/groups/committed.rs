@@ -57,7 +57,8 @@ impl Groups {
                 let start = op.first;
                 let end = op.end;
                 let trim_point = stream.trim_point;
-                let appended = Appended { start, end, tail: end, trim_point, stream: op.stream, class, times };
+                let appended =
+                    Appended { start, end, tail: end, trim_point, stream: op.stream, class, is_repeat: false, times };
                 acks.push(AppendAck { to, appended, group: *id, frame_bytes: op.frame_bytes });
             }
         }

@@ -19,6 +19,8 @@ use tiering::{Chunk, ChunkId};
 
 use crate::event::{Effects, Reply, ReplyTo, SessionId};
 use crate::format::lineage::Lineage;
+use crate::idempotency::pending::PendingKeys;
+use crate::idempotency::table::KeyTable;
 use crate::keyed_rows::KeyedRows;
 use crate::log::{Lsn, SegmentNo};
 use crate::metadata::basin_deletion::BasinDeletions;
@@ -111,6 +113,8 @@ pub(crate) struct AppliedState {
     pub(crate) tiered: TieredState,
     pub(crate) lineage: Lineage,
     pub(crate) keyed_rows: KeyedRows,
+    /// The idempotency keys of all streams.
+    pub(crate) keys: KeyTable,
 }
 
 /// The volatile state of a group's leader.
@@ -140,6 +144,8 @@ pub(crate) struct LeaderState {
     pub(crate) start_index: u64,
     pub(crate) passes: Passes,
     pub(crate) lineage: LineageWork,
+    /// The earliest time for the next tick of the idempotency keys.
+    pub(crate) key_tick_us: u64,
 }
 
 /// All speculative state of a group: the changes that its pending entries will make.
@@ -149,6 +155,7 @@ pub(crate) struct PendingState {
     pub(crate) basins: PendingBasins,
     pub(crate) tokens: PendingTokens,
     pub(crate) consumers: PendingConsumers,
+    pub(crate) keys: PendingKeys,
 }
 
 impl LeaderState {
@@ -173,6 +180,7 @@ impl LeaderState {
             passes: Passes::default(),
             lineage: LineageWork::default(),
             start_index: applied_index,
+            key_tick_us: now_us + FIRST_KEY_TICK_US,
         }
     }
 }
@@ -651,6 +659,7 @@ impl Group {
         self.applied.metadata.check();
         self.applied.tokens.check();
         self.applied.keyed_rows.check();
+        self.applied.keys.check();
         assert!(self.applied.metadata.is_empty() || self.id == GroupId::METADATA, "group 0 alone has basins");
         self.log.check_invariants(self.applied_index, self.replica.last_index());
         assert!(self.log.is_empty() || !self.is_partial, "an incomplete group must have no unapplied entries");
@@ -728,5 +737,7 @@ pub(crate) fn not_leader_reply() -> Reply {
 pub(crate) const UNPLACED: Lsn = Lsn(u64::MAX);
 /// The maximum time that a request waits for the commit of its entry. The followers' disks may just be slow.
 pub(crate) const UNCOMMITTED_TIMEOUT_US: u64 = 10_000_000;
+/// The delay of a new leader's first tick. It is short, so that keys also age if the node restarts frequently.
+const FIRST_KEY_TICK_US: u64 = 1_000_000;
 /// The maximum lag of the written commit index. It bounds the entries that recovery holds back as possibly uncommitted.
 const COMMIT_WRITE_INTERVAL: u64 = 64;

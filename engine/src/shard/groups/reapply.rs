@@ -19,8 +19,8 @@ impl Group {
     /// Fails if the operation is inconsistent with the current state.
     pub(crate) fn should_apply(&self, index: u64, op: &StagedOp) -> Result<bool, String> {
         let stream = match op {
-            // The chunk list, the lineage and the configuration are exact at the applied index, and an origin changes no
-            // state.
+            // The chunk list, the lineage and the configuration are exact at the applied index, and an origin changes
+            // no state.
             StagedOp::Control(
                 ControlOp::ChangeChunks { .. }
                 | ControlOp::ChangeLineage(_)
@@ -32,6 +32,8 @@ impl Group {
             }
             // Keyed rows converge if every change since the start of the checkpoint or snapshot is applied again.
             StagedOp::Control(ControlOp::ChangeRows(_) | ControlOp::DropRows { .. }, _) => return Ok(true),
+            // The last key is exact at the applied index, and a tick can be applied again.
+            StagedOp::Control(ControlOp::ChangeKeys(_), _) => return Ok(true),
             // A consumer is a keyed row too. Applying its positions skips the streams that reflect the entry.
             StagedOp::Control(ControlOp::ChangeConsumer(..), _) => return Ok(true),
             StagedOp::Batch(op, ..) => Some(op.stream),

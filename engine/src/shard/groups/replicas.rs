@@ -72,14 +72,17 @@ impl Group {
     }
 
     /// Frees a slice of the state of a removed replica: up to `streams_max` streams from the table slot `next` on, or
-    /// else some keyed rows. Returns `None` once nothing is left.
+    /// else some keyed rows and idempotency keys. Returns `None` once nothing is left.
     pub(crate) fn purge(&mut self, next: &mut usize, streams_max: usize) -> Option<ApplyEffects> {
         let streams = self.applied.streams.streams_from_slot(*next).take(streams_max);
         let ids: Vec<_> = streams.map(|(_, stream)| stream.id).collect();
         let mut change = ApplyEffects::default();
         let Some(last) = ids.last() else {
             self.applied.keyed_rows.clear();
-            return (!self.applied.keyed_rows.free_garbage(streams_max).is_empty()).then_some(change);
+            self.applied.keys.restart_at(0);
+            let rows_count = self.applied.keyed_rows.free_garbage(streams_max).len();
+            let keys_count = self.applied.keys.free_stale(KEYS_PER_STREAM * streams_max);
+            return (rows_count + keys_count > 0).then_some(change);
         };
         *next = slot_of(*last) as usize + 1;
         ids.into_iter().for_each(|id| self.remove_stream(id, &mut change));
@@ -93,3 +96,6 @@ impl Groups {
         self.tombstones.get(&group.id) == Some(&group.replica.member_state().id)
     }
 }
+
+/// Freeing this many idempotency keys takes as long as removing one stream.
+const KEYS_PER_STREAM: usize = 8;

@@ -28,6 +28,10 @@ pub(crate) struct Summary {
     pub(crate) deadline_s: Option<u32>,
     /// The arrival time of the last batch of the idlest writer, in Unix seconds.
     pub(crate) idlest_writer_s: Option<u32>,
+    /// The earliest tick of the idempotency keys of a group that this node leads, on the monotonic clock.
+    pub(crate) key_tick_us: Option<u64>,
+    /// True if the memory of expired idempotency keys must be freed.
+    pub(crate) has_stale_keys: bool,
     /// True if any stream has key compaction.
     pub(crate) has_compacted: bool,
 }
@@ -124,6 +128,8 @@ impl GroupTable {
         Summary {
             deadline_s: summaries().filter_map(|summary| summary.deadline_s).min(),
             idlest_writer_s: summaries().filter_map(|summary| summary.idlest_writer_s).min(),
+            key_tick_us: summaries().filter_map(|summary| summary.key_tick_us).min(),
+            has_stale_keys: summaries().any(|summary| summary.has_stale_keys),
             has_compacted: summaries().any(|summary| summary.has_compacted),
         }
     }
@@ -165,6 +171,8 @@ impl Summary {
         Self {
             deadline_s: group.leader_state.as_ref().and_then(|_| streams.first_deadline_s()),
             idlest_writer_s: streams.idlest_writer_s(),
+            key_tick_us: group.next_key_tick_us(),
+            has_stale_keys: group.applied.keys.has_stale(),
             has_compacted: streams.has_compacted(),
         }
     }

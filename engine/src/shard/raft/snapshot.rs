@@ -22,6 +22,7 @@
 //! A new replica starts in that state too, with nothing. See docs/contributors/design/replication.md#snapshots and
 //! docs/contributors/design/placement.md#membership.
 
+mod diagnostics;
 pub(crate) mod fetcher;
 pub(crate) mod response;
 mod schedule;
@@ -208,36 +209,6 @@ impl Snapshots {
         if let Some(install) = self.install.as_mut().filter(|install| install.state == from) {
             install.state = to;
         }
-    }
-
-    /// Describes the install for the simulator's diagnostics.
-    pub(crate) fn debug_state(&self) -> String {
-        let Some(SnapshotInstall {
-            slot,
-            source,
-            requested,
-            stalled_count,
-            snapshot_point,
-            log_start,
-            rows,
-            fetcher,
-            frames,
-            written,
-            state,
-            ..
-        }) = &self.install
-        else {
-            return "no snapshot is being installed".to_owned();
-        };
-        format!(
-            "installing a snapshot of {slot:?} at {snapshot_point:?}, {state:?}, from {log_start:?}; requested \
-             {requested:?} from {source:?}, {stalled_count} responses without progress; remaining: {} rows, {} \
-             incomplete streams, {} queued frames, {} frames not yet durable",
-            rows.len(),
-            fetcher.missing_count(),
-            frames.len(),
-            written.len()
-        )
     }
 
     /// Assigns `lsn` to the open extent, which holds the most recently written frames.
@@ -487,9 +458,10 @@ impl Replicator {
                     SnapshotCursor::Basins(Some(_)) | SnapshotCursor::Tokens(_) => {
                         applied_index < step.groups[slot].basins_as_of
                     }
-                    SnapshotCursor::KeyedRows(_) | SnapshotCursor::Basins(None) | SnapshotCursor::Streams(_) => {
-                        applied_index < install.snapshot_point.0
-                    }
+                    SnapshotCursor::Keys(_)
+                    | SnapshotCursor::KeyedRows(_)
+                    | SnapshotCursor::Basins(None)
+                    | SnapshotCursor::Streams(_) => applied_index < install.snapshot_point.0,
                 };
                 // Recovery treats entries up to any row's index as committed. Reject rows from a newer term, so that a
                 // deposed leader cannot supply such entries later.
@@ -602,11 +574,13 @@ impl Replicator {
                 applied.streams.skip_generations(group.generation);
                 let dropped = applied.streams.merge_dropped(&group.dropped, &group.dropped_ranges);
                 ops.extend(dropped.into_iter().map(|basin| ControlOp::DropBasin { basin }));
-                if !applied.keyed_rows.is_empty() {
+                applied.keys.restart_at(0);
+                if !applied.keyed_rows.is_empty() && !matches!(install.next, Some(SnapshotCursor::Keys(_))) {
                     // The local rows must be replaced even if the source has none.
                     install.next = Some(SnapshotCursor::KeyedRows(None));
                 }
             }
+            SnapshotCursor::Keys(_) => page.keys.into_iter().for_each(|keys| applied.keys.install(keys)),
             SnapshotCursor::KeyedRows(after) => {
                 let last =
                     if let Some(SnapshotCursor::KeyedRows(last)) = &install.next { last.as_deref() } else { None };

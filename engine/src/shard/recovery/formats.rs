@@ -41,6 +41,8 @@ impl FormatReport {
                 report.level = report.level.max(Feature::LocalErasure.level());
             } else if kind == PieceKind::Delta as u8 {
                 report.level = report.level.max(Feature::CatalogDeltas.level());
+            } else if kind == PieceKind::IdempotencyKeys as u8 {
+                report.level = report.level.max(Feature::IdempotencyKeys.level());
             } else if kind == PieceKind::Tokens as u8 {
                 for _ in 0..p.u32()? {
                     if get_token(&mut p)?.issued_by.is_some() {
@@ -63,7 +65,9 @@ impl FormatReport {
             Feature::KeyChecks => stream.key_rule() != KeyRule::Any,
             Feature::LostRecords => !stream.lost.ranges().is_empty(),
             Feature::ReplacedRecords => stream.replaced_end > 0,
+            Feature::Epochs => stream.epoch().is_some(),
             Feature::UploadPositions
+            | Feature::IdempotencyKeys
             | Feature::LocalErasure
             | Feature::CatalogDeltas
             | Feature::FailureCounts

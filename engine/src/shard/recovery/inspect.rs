@@ -150,13 +150,13 @@ impl Shard {
     #[must_use]
     pub fn digest(&self, group: GroupId) -> u32 {
         let Some(slot) = self.groups.slot(group) else { return 0 };
-        let AppliedState { streams, metadata, tokens, tiered, keyed_rows, lineage } = &self.groups[slot].applied;
+        let AppliedState { streams, metadata, tokens, tiered, keyed_rows, lineage, keys } = &self.groups[slot].applied;
         let mut sum = 0;
         let mut add = |part: String| sum = crc32c::crc32c_append(sum, part.as_bytes());
         for (_, s) in streams.streams_from_slot(0).filter(|(_, stream)| !streams.is_purging(stream.basin)) {
             add(format!("{:?}", (s.id, s.basin, &s.name, &s.config, s.created_ms, s.request_key, s.deleted_ms)));
             add(format!("{:?}", (s.tail, s.trim_point, &s.token, s.written_s, &s.lease, s.cipher, s.lifecycle)));
-            add(format!("{:?}", s.key_rule()));
+            add(format!("{:?} {:?}", s.key_rule(), s.epoch()));
             if !s.skipped.is_empty() {
                 // Replicas may differ in the times that they know.
                 let mut ranges = Writer::new();
@@ -174,6 +174,8 @@ impl Shard {
             s.producers.iter().for_each(|it| add(format!("{:?}", (it.open_transactions(), it.aborted_end_offset()))));
         }
         metadata.iter().for_each(|basin| add(format!("{basin:?}")));
+        add(format!("{:?}", keys.numbers()));
+        keys.iter().for_each(|key| add(format!("{key:?}")));
         tokens.iter().for_each(|token| add(format!("{token:?}")));
         add(format!("{tiered:?} {lineage:?} {:?}", self.groups[slot].replica.configuration()));
         let row_parts = keyed_rows.after(None).flat_map(|(key, value)| [key, value]);

@@ -156,6 +156,11 @@ impl Replayer {
                 state[slot].applied.keyed_rows = rows;
             }
         }
+        for (id, keys) in loaded.keys {
+            if let Some(slot) = state.slot(id) {
+                state[slot].applied.keys = keys;
+            }
+        }
     }
 
     /// Returns true if every replica is from an earlier epoch of this node, so that none can use what the log has lost.
@@ -639,6 +644,7 @@ mod tests {
             deletion_times: None,
             has_unfinalized_times: false,
             keyed_rows: BTreeMap::new(),
+            keys: BTreeMap::new(),
         };
         Replayer::new(&config(), Geometry { segment_bytes: 8 << 20 }, SegmentNo(0), Some(loaded))
     }

@@ -13,7 +13,8 @@ use crate::event::{Event, Op, Reply};
 use crate::shard::test_harness::{MemoryDisk, Rig, append_op, basin, batch, command, config};
 use crate::shard::{ShardConfig, segments_min};
 
-const LIMITS: Resources = Resources { segments: 24, streams: 10, keyed_rows_bytes: 1 << 20 };
+const LIMITS: Resources =
+    Resources { segments: 24, streams: 10, keyed_rows_bytes: 1 << 20, idempotency_keys_bytes: 1 << 20 };
 
 /// Two shards, each with the groups of a whole node, and the part of a driver that renews their allowances.
 struct SharedNode {

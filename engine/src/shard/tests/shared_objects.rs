@@ -65,7 +65,7 @@ const _: fn(PieceKind, FrameKind) = |piece, frame| {
         Header | Group | Rows | Cold | Basins | End | Tokens | Tiered | TieredSegments | KeyedRows | Tombstones => {}
         // Written only after a finalization.
         PieceKind::FeatureLevel | PieceKind::PendingUploads | PieceKind::DeletionTimes => {}
-        PieceKind::Delta | PieceKind::ChunkChanges | PieceKind::VacantSlots => {}
+        PieceKind::Delta | PieceKind::ChunkChanges | PieceKind::VacantSlots | PieceKind::IdempotencyKeys => {}
     }
     let (Batch | Control | Entry | HardState | Moved | Relocated | Unknown(_)) = frame;
 };

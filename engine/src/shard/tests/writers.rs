@@ -6,16 +6,20 @@ use model::{Batch, Failure, GroupId, Holder, Rejected, Routes, Unavailable};
 
 use super::tier::{request_and_wait, restored, rig, tiered};
 use super::{appended, rejected};
-use crate::event::{Append, Event, Op, Read, ReadLimits, ReadStart, Reply, SessionId, Target};
+use crate::event::{Append, AppendIdentity, Event, Op, Read, ReadLimits, ReadStart, Reply, SessionId, Target};
 use crate::shard::ShardConfig;
 use crate::shard::test_harness::{MemoryDisk, Rig, append_op, batch, command, config, target};
 
 const MINUTE_MS: u64 = 60_000;
 
+fn identity_of(writer: AppendWriter) -> Option<Box<AppendIdentity>> {
+    AppendIdentity { writer: Some(writer), ..AppendIdentity::default() }.boxed()
+}
+
 /// Returns a batch of writer 7 for the stream `s`, whose tail was 1 when the writer started.
 fn tagged(batch: Batch, batch_num: u32, unacknowledged: u32) -> Append {
     let tag = WriterTag::new(7, batch_num, unacknowledged, batch.fingerprint()).expect("valid");
-    Append { writer: Some(Box::new(AppendWriter { tag, known_tail: 1 })), ..Append::new(target("s"), batch) }
+    Append { identity: identity_of(AppendWriter { tag, known_tail: 1 }), ..Append::new(target("s"), batch) }
 }
 
 /// Returns a batch of one record. No earlier batch has been acknowledged.
@@ -24,7 +28,7 @@ pub(super) fn numbered(batch_num: u32) -> Append {
 }
 
 fn with_known_tail(mut append: Append, known_tail: u64) -> Append {
-    append.writer.as_mut().expect("the append is idempotent").known_tail = known_tail;
+    append.identity = identity_of(AppendWriter { known_tail, ..*append.writer().expect("the append is idempotent") });
     append
 }
 
@@ -202,7 +206,7 @@ fn a_shard_forgets_its_idlest_writers_to_stay_within_its_memory() {
     let of_writer = |id| {
         let batch = batch(&[b"record"]);
         let tag = WriterTag::new(id, 0, 0, batch.fingerprint()).expect("valid");
-        Append { writer: Some(Box::new(AppendWriter { tag, known_tail: id })), ..Append::new(target("s"), batch) }
+        Append { identity: identity_of(AppendWriter { tag, known_tail: id }), ..Append::new(target("s"), batch) }
     };
     (1..=128).for_each(|id| assert_eq!(start(&mut rig, of_writer(id)), id));
     assert_eq!(rejection(&mut rig, of_writer(90)), Rejected::OutcomeUnknown);
@@ -223,7 +227,7 @@ fn a_holder_that_fills_the_shard_evicts_no_writer_of_a_smaller_one() {
     let of_writer = |group, id| {
         let batch = batch(&[b"record"]);
         let tag = WriterTag::new(id, 0, 0, batch.fingerprint()).expect("valid");
-        Append { writer: Some(Box::new(AppendWriter { tag, known_tail: id })), ..Append::new(target_in(group), batch) }
+        Append { identity: identity_of(AppendWriter { tag, known_tail: id }), ..Append::new(target_in(group), batch) }
     };
     (1..=48).for_each(|id| assert_eq!(start(&mut rig, of_writer(1, id)), id));
     for id in 1..=100 {

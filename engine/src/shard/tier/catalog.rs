@@ -378,6 +378,9 @@ pub(crate) fn needs_prompt_catalog(op: &ControlOp, is_requested: bool, is_upload
         let is_count = !is_requested && matches!(change, ConsumerOp::Update(Some(it)) if it.trimmed_records > 0);
         // A restore that loses a commit only delivers records again, and it ends every unnamed subscription.
         !consumer.id.is_temporary() && !is_count && !matches!(change, ConsumerOp::Commit(_) | ConsumerOp::Rewind(_))
+    } else if let ControlOp::Repeat(_) | ControlOp::ChangeKeys(_) = op {
+        // A restore forgets writers and idempotency keys.
+        false
     } else {
         !matches!(op, ControlOp::Origin { .. } | ControlOp::Reconfigure(_) | ControlOp::ChangeLineage(_))
     }

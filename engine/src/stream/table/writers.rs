@@ -8,24 +8,35 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::writer::WriterTag;
-use model::{Holder, StreamId};
+use model::{Feature, Holder, StreamId};
 
 use super::{StreamTable, slot_of};
 use crate::stream::op::BatchOp;
+use crate::stream::repeat::Repeat;
 use crate::stream::state::Stream;
-use crate::stream::writers::{WriterSummary, Writers};
+use crate::stream::writers::{StoredBatch, WriterSummary, Writers};
 
 impl StreamTable {
     /// Records a committed batch of a writer, and evicts writers that exceed a bound.
     pub(crate) fn record_written(&mut self, tag: WriterTag, op: &BatchOp) {
-        let Some(stream) = self.get_mut(op.stream) else { return };
+        self.record_batch(op.stream, tag, StoredBatch::new(tag, op.first..op.end), op.arrived_s);
+    }
+
+    /// Like [`Self::record_written`], for a batch that has repeated an idempotency key.
+    pub(crate) fn record_repeat(&mut self, repeat: &Repeat) {
+        self.require(Feature::IdempotencyKeys.level());
+        self.record_batch(repeat.stream, repeat.tag, StoredBatch::of_repeat(repeat), repeat.arrived_s);
+    }
+
+    fn record_batch(&mut self, stream_id: StreamId, tag: WriterTag, stored: StoredBatch, arrived_s: u32) {
+        let Some(stream) = self.get_mut(stream_id) else { return };
         let holder = stream.producers_holder();
         let writers = stream.writers.get_or_insert_default();
-        let (before, after) = writers.record(tag, op);
+        let (before, after) = writers.record(tag, stored, stream.tail.seq_num, arrived_s);
         let excess = if writers.count() > STREAM_WRITERS_MAX { writers.idlest() } else { None };
-        self.writer_totals.update(holder, op.stream, before, Some(after));
+        self.writer_totals.update(holder, stream_id, before, Some(after));
         if let Some(id) = excess {
-            self.evict_early(op.stream, id);
+            self.evict_early(stream_id, id);
         }
         // An append adds one batch. The second eviction removes any excess that a fuzzy checkpoint or snapshot has.
         for _ in 0..2 {

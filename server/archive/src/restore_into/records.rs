@@ -66,8 +66,10 @@ pub(super) async fn restore_records(
     let stream_id = progress.stream_id;
     let ciphers = ciphers(source, &connection.basin, &progress, keys)?;
     let key_rule = new_key_rule(row.key_rule(), &ciphers)?;
-    if key_rule != KeyRule::Any && !progress.can_protect {
-        let error = CommandError::new("the stream accepts only one key, which this server cannot enforce yet");
+    let epoch = row.epoch().map_or(0, model::Epoch::get);
+    if (key_rule != KeyRule::Any || epoch > 0) && !progress.can_protect {
+        let protection = if epoch > 0 { "has an epoch" } else { "accepts only one key" };
+        let error = CommandError::new(format!("the stream {protection}, which this server cannot enforce yet"));
         return Err(error.hint("upgrade all nodes, run `millrace cluster finalize`, and repeat this command").into());
     }
     let from = Position { seq_num: progress.seq_num, timestamp: progress.timestamp };
@@ -78,7 +80,7 @@ pub(super) async fn restore_records(
         let lease = restored.held.map(|held| (held.holder.as_str().to_owned(), held.duration.as_ms().into()));
         let destination = destination.clone();
         let lease_generation = restored.generation;
-        let protect = RestoreStep::Protect { destination, stream_id, key_rule, lease_generation, lease };
+        let protect = RestoreStep::Protect { destination, stream_id, key_rule, lease_generation, lease, epoch };
         connection.call::<IgnoredAny>(protect, &[]).await?;
     }
     let first_seq_num = row.first_seq_num();

@@ -75,13 +75,14 @@ impl Restore<'_> {
                 let frames = validate_frames(queue, &frames, is_encrypted).await?;
                 (new, RestoreAction::Append { stream: StreamId(stream_id), is_encrypted, frames })
             }
-            RestoreStep::Protect { destination, stream_id, key_rule, lease_generation, lease } => {
+            RestoreStep::Protect { destination, stream_id, key_rule, lease_generation, lease, epoch } => {
                 let new = self.resolve(&destination)?;
                 self.caller.services.require_feature(PROTECTION).await?;
                 let held = lease.map(|(holder, duration_ms)| parse_grant(&holder, duration_ms)).transpose();
                 let held = held.map_err(|error| invalid(error.to_string()))?;
                 let lease = Lease { generation: lease_generation, held, has_expired: false };
-                (new, RestoreAction::Protect { stream: StreamId(stream_id), key_rule, lease })
+                let epoch = model::Epoch::from_field(epoch).map_err(|error| invalid(error.0))?;
+                (new, RestoreAction::Protect { stream: StreamId(stream_id), key_rule, lease, epoch })
             }
             RestoreStep::Finish { destination, stream_id, first_seq_num, end_seq_num, config } => {
                 let stream = StreamId(stream_id);

@@ -9,7 +9,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use model::key_check::KeyRule;
-use model::{Failure, Feature, Rejected, ResolvedStreamConfig, RetentionPolicy, StreamConfig, StreamId, Unavailable};
+use model::{
+    Epoch, Failure, Feature, Rejected, ResolvedStreamConfig, RetentionPolicy, StreamConfig, StreamId, Unavailable,
+};
 
 use crate::event::{CipherSpec, Reply, ReplyTo, RestoreAction, RestoreProgress, RestoreRequest, StreamSpec, Target};
 use crate::format::frame::FrameHeader;
@@ -37,8 +39,8 @@ impl Dispatcher {
                 RestoreAction::Append { stream, is_encrypted, frames } => {
                     self.append_restored(step, to, &target, require(stream)?, is_encrypted, &frames)
                 }
-                RestoreAction::Protect { stream, key_rule, lease } => {
-                    self.protect_restored(step, to, require(stream)?, key_rule, lease)
+                RestoreAction::Protect { stream, key_rule, lease, epoch } => {
+                    self.protect_restored(step, to, require(stream)?, key_rule, lease, epoch)
                 }
                 RestoreAction::Finish { stream, first_seq_num, end_seq_num, config } => {
                     self.finish_restore(step, to, require(stream)?, first_seq_num..end_seq_num, config)
@@ -111,10 +113,11 @@ impl Dispatcher {
         stream_ref: StreamRef,
         key_rule: KeyRule,
         lease: Lease,
+        epoch: Option<Epoch>,
     ) -> Result<(), PendingFailure> {
         let group = &step.groups[stream_ref.slot];
         let level = group.feature_level(step.cx);
-        if !level.enables(Feature::ExclusiveLeases) || !level.enables(Feature::KeyChecks) {
+        if ![Feature::ExclusiveLeases, Feature::KeyChecks, Feature::Epochs].into_iter().all(|it| level.enables(it)) {
             // The worker has checked the level, which reaches this shard shortly.
             return Err((Unavailable::Busy { retry_after_ms: LEVEL_RETRY_MS }.into(), ApplyPoint::Immediate));
         }
@@ -129,6 +132,7 @@ impl Dispatcher {
             // The client chooses this number, and it would raise the generations of all streams of the group.
             let generation = lease.generation.min(step.generation_floor(stream_ref).0);
             step.stage_lease_state(stream_ref, Lease { generation, ..lease });
+            step.stage_epoch(stream_ref, epoch, None);
         }
         step.reply_after(step.groups.apply_point(stream_ref), to, Reply::Done);
         Ok(())

@@ -1,6 +1,7 @@
 //! The shard's side of [allowances](crate::allowances): reports what it uses, and applies its allowance.
 
 use crate::allowances::{Resources, ShardUsage};
+use crate::idempotency::KEY_BYTES;
 use crate::shard::groups::step::Step;
 use crate::shard::{Dispatcher, Shard};
 
@@ -15,6 +16,7 @@ impl Shard {
             segments: segments.needed_count(reserve_count) - tier.cached_segments_count(&self.cx.config, &self.log),
             streams: self.groups.pooled_streams_count() as u64,
             keyed_rows_bytes: self.groups.data_rows_bytes() as u64,
+            idempotency_keys_bytes: (self.groups.keys_count() * KEY_BYTES) as u64,
         };
         ShardUsage { used, held_segments: segments.held_count(reserve_count) }
     }
@@ -25,5 +27,7 @@ impl Dispatcher {
         step.log.set_allowance(allowance.segments, self.replicator.persist_queue_bytes());
         step.cx.streams_max = allowance.streams;
         step.cx.data_rows_bytes_max = usize::try_from(allowance.keyed_rows_bytes).unwrap_or(usize::MAX);
+        step.cx.keys_bytes_max = usize::try_from(allowance.idempotency_keys_bytes).unwrap_or(usize::MAX);
+        step.cx.unchecked_keys_count = 0;
     }
 }

@@ -7,7 +7,8 @@ use model::key_check::KeyRule;
 use model::planted_bugs::planted;
 use model::{Failure, Feature, FencingToken, GroupId, Halt, Rejected, Unavailable};
 
-use crate::event::{Append, Op, Origin, Reply, ReplyTo, StreamSpec, Target};
+use crate::event::{Append, AppendIdentity, Op, Origin, Reply, ReplyTo, StreamSpec, Target};
+use crate::idempotency::stored_key::StoredKey;
 use crate::shard::Dispatcher;
 use crate::shard::groups::compaction::check_compactable;
 use crate::shard::groups::group::ApplyPoint;
@@ -17,6 +18,7 @@ use crate::shard::log::space::WritePurpose;
 use crate::shard::log::stage::BatchReply;
 use crate::stream::admit::{AdmittedBatch, AppendConditions, admit};
 use crate::stream::encryption::admit_key;
+use crate::stream::epoch::admit_epoch;
 use crate::stream::lease::Lease;
 use crate::stream::op::ControlOp;
 use crate::stream::state::Stream;
@@ -55,16 +57,19 @@ impl Dispatcher {
         arrived_us: u64,
         append: Append,
     ) -> Result<Option<StreamRef>, PendingFailure> {
-        // A writer learns the outcome of a stored batch even if the log is full or the conditions no longer hold.
-        let mut found = None;
-        if let Some(writer) = &append.writer {
-            let stream_ref = step.groups.require_stream(step.cx, &append.target)?;
-            if let Some(original) = Self::find_original(step, stream_ref, &append, writer)? {
-                return self.acknowledge_retry(step, stream_ref, original, to, arrived_us).map(|()| None);
+        // A client learns the outcome of a stored batch even if the log is full or the conditions no longer hold.
+        let found = find_if_idempotent(step, &append)?;
+        if let Some(stream_ref) = found {
+            if !step.groups.stream(stream_ref).applied.matches_cipher_of(&append.batch) {
+                // The worker then encrypts the batch, which changes its fingerprints.
+                return Ok(Some(stream_ref));
             }
-            found = Some(stream_ref);
+            if let Some(original) = Self::find_original(step, stream_ref, &append)? {
+                return self.acknowledge_retry(step, stream_ref, &append, original, to, arrived_us).map(|()| None);
+            }
         }
-        let Append { target, batch, match_seq_num, fencing_token, create, origin, writer, .. } = append;
+        let Append { target, batch, match_seq_num, fencing_token, create, origin, identity, .. } = append;
+        let AppendIdentity { writer, key, epoch } = identity.map(|identity| *identity).unwrap_or_default();
         if let Err(full) = self.check_space(step, target.group, step.groups.write_purpose(step.cx, &target, &batch)) {
             // A stream on a storage-class shard needs no space here, so prefer the redirect.
             return Err(step
@@ -73,6 +78,13 @@ impl Dispatcher {
                 .err()
                 .filter(|(reason, _)| matches!(reason, Failure::Redirect(_)))
                 .unwrap_or(full));
+        }
+        if key.is_some() {
+            check_level(step, target.group, Feature::IdempotencyKeys)?;
+            Self::check_key_room(step, target.holder)?;
+        }
+        if epoch.is_some() {
+            check_level(step, target.group, Feature::Epochs)?;
         }
         let stream_ref = found.map_or_else(|| self.resolve_to_write(step, &target, create), Ok)?;
         let stream = step.groups[stream_ref.slot].view(stream_ref.id).expect("just resolved");
@@ -83,6 +95,7 @@ impl Dispatcher {
             return Ok(Some(stream_ref));
         }
         let reject = |rejected| (Failure::Rejected(rejected), apply_point);
+        let new_epoch = admit_epoch(stream, &batch, epoch).map_err(reject)?;
         let new_key_rule = admit_key(stream, &batch).map_err(reject)?;
         // After a rewind, a lease has no token, and the empty one would match.
         let lacks_token =
@@ -108,7 +121,14 @@ impl Dispatcher {
         if let Some(rule) = new_key_rule {
             step.stage_key_rule(stream_ref, rule);
         }
+        if new_epoch.is_some() {
+            step.stage_epoch(stream_ref, new_epoch, None);
+        }
+        let positions = admitted.first..admitted.end;
         step.stage_batch(stream_ref, &batch, admitted, BatchReply::Ack(to), arrived_us);
+        if let Some(keyed) = key {
+            step.stage_key(stream_ref.slot, StoredKey::new(stream_ref.id, keyed, positions, target.holder));
+        }
         if let Some(Origin { node, number, .. }) = origin.map(|origin| *origin) {
             step.stage_control(stream_ref.slot, ControlOp::Origin { node, number }, None);
         }
@@ -141,7 +161,7 @@ impl Dispatcher {
         has_space || (self.indexer.end_trim_grace(step.cx, step.log) && self.find_space(step, group, purpose))
     }
 
-    /// Rejects a client's write if the node is halted, if the group is rewinding, or if [`Self::check_log_space`] fails.
+    /// Rejects a client's write if the node is halted, the group is rewinding, or [`Self::check_log_space`] fails.
     pub(crate) fn check_space(
         &mut self,
         step: &mut Step<'_>,
@@ -292,6 +312,30 @@ impl Step<'_> {
     }
 }
 
+/// Returns the stream of an append that may be a retry. Only an append without a writer can create its stream.
+fn find_if_idempotent(step: &Step<'_>, append: &Append) -> Result<Option<StreamRef>, PendingFailure> {
+    if append.writer().is_some() {
+        step.groups.require_stream(step.cx, &append.target).map(Some)
+    } else if append.key().is_some() {
+        step.groups.find_live_stream(step.cx, &append.target)
+    } else {
+        Ok(None)
+    }
+}
+
+/// Refuses a write that needs `feature` while the group lacks it. The worker has checked its own level, which reaches
+/// this shard shortly.
+fn check_level(step: &Step<'_>, group: GroupId, feature: Feature) -> Result<(), PendingFailure> {
+    let level = step.groups.slot(group).map_or(step.cx.feature_level, |slot| step.groups[slot].feature_level(step.cx));
+    if level.enables(feature) {
+        Ok(())
+    } else {
+        Err((Unavailable::Busy { retry_after_ms: LEVEL_RETRY_MS }.into(), ApplyPoint::Immediate))
+    }
+}
+
+/// The retry delay while the shard has a lower feature level than the worker.
+const LEVEL_RETRY_MS: u32 = 100;
 /// The retry delay when file descriptors or memory are exhausted. Segment preparation is retried at the same interval.
 const RESOURCE_RETRY_MS: u32 = 1000;
 /// The retry delay while space is being reclaimed. A checkpoint takes a few milliseconds.

@@ -174,7 +174,8 @@ impl Dispatcher {
                     let start = op.first;
                     let end = op.end;
                     let trim_point = written.map_or(0, |written| written.trim_point);
-                    let appended = Appended { start, end, tail, trim_point, stream: op.stream, class, times };
+                    let appended =
+                        Appended { start, end, tail, trim_point, stream: op.stream, class, is_repeat: false, times };
                     last = Some(appended);
                     match to {
                         BatchReply::Ack(to) => {
@@ -187,8 +188,15 @@ impl Dispatcher {
                         BatchReply::NoReply => {}
                     }
                 }
+                // Keys concern no other component, and each keyed append has such an operation.
+                StagedOp::Control(ControlOp::ChangeKeys(change), _) => {
+                    step.groups[slot].change_keys(&change, Some(step.now.mono_us));
+                }
                 StagedOp::Control(op, reply) => {
                     let change = step.groups.apply_control(slot, index, &op);
+                    if matches!(op, ControlOp::Repeat(_)) {
+                        self.limit_writers(step);
+                    }
                     let indexed_end = step.log.geometry().end(self.indexer.tables().indexed_through());
                     let released_end = change.released.last().map_or(indexed_end, IndexEntry::end);
                     let is_uploaded = step.groups[slot].uploads.pending.is_uploaded_to(released_end);

@@ -44,8 +44,11 @@ impl Dispatcher {
         let apply_point = step.groups.apply_point(stream_ref);
         let admission = admit_produce(step.groups.stream(stream_ref), produce.topic_id, &produce.batch, produce.guard)
             .map_err(|code| (Rejected::Kafka(code).into(), apply_point))?;
-        // A producer can learn the outcome of a batch even if the log is full or the stream has a lease.
+        // A producer can learn the outcome of a batch even if the log is full or the stream has a lease or an epoch.
         if matches!(admission, Admission::Append(..)) {
+            if let Some(epoch) = step.groups.stream(stream_ref).epoch() {
+                return Err((Rejected::EpochMismatch(epoch).into(), apply_point));
+            }
             step.check_lease_is_free(stream_ref).map_err(|rejected| (rejected.into(), apply_point))?;
             self.check_space(step, produce.target.group, WritePurpose::Data)?;
         }
@@ -103,8 +106,8 @@ impl Dispatcher {
         let tail = stream.next();
         let class = step.cx.config.class_of(stream.config());
         let trim_point = stream.applied.trim_point;
-        let reply = Reply::Appended(Appended { start, end, tail, trim_point, stream: stream_ref.id, class, times });
-        step.reply_after(step.groups.apply_point(stream_ref), to, reply);
+        let appended = Appended { start, end, tail, trim_point, stream: stream_ref.id, class, is_repeat: false, times };
+        step.reply_after(step.groups.apply_point(stream_ref), to, Reply::Appended(appended));
     }
 }
 

@@ -1,40 +1,30 @@
-//! Idempotent appends: replies to the retries of writers, and evicts idle writers
+//! Idempotent appends: finds the retries of writers, and evicts idle writers
 //! (docs/contributors/design/clients.md#idempotent-appends).
-//!
-//! The worker and the client rely on one rule of sessions: if a batch fails without effect, so do all later ones. The
-//! session continues after a retry that is recognized here, so the reply to that retry must never become such a failure
-//! unless the later batches are lost too.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use model::planted_bugs::planted;
 use model::writer::AppendWriter;
 use model::{Holder, Unavailable};
 
-use crate::event::{Append, AppendTimes, Appended, Reply, ReplyTo};
+use crate::event::Append;
 use crate::shard::Dispatcher;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::group::Group;
 use crate::shard::groups::lookup::{PendingFailure, StreamRef};
 use crate::shard::groups::now_s;
 use crate::shard::groups::step::Step;
-use crate::shard::log::space::WritePurpose;
 use crate::stream::writers::StoredBatch;
 
 impl Dispatcher {
     /// Returns the stored batch if `append` is a retry, and `None` if its writer permits it.
-    pub(super) fn find_original(
+    pub(super) fn find_by_writer(
         step: &Step<'_>,
         stream_ref: StreamRef,
         append: &Append,
         writer: &AppendWriter,
     ) -> Result<Option<StoredBatch>, PendingFailure> {
         let stream = step.groups.stream(stream_ref);
-        if !stream.applied.matches_cipher_of(&append.batch) {
-            // The caller rejects the batch. The worker then encrypts it, which changes its fingerprint.
-            return Ok(None);
-        }
         let tail = stream.next().seq_num;
         let writers = stream.applied.writers();
         match writers.check(stream.staged_batches(), tail, writer) {
@@ -46,36 +36,6 @@ impl Dispatcher {
             }
             Err(rejected) => Err((rejected.into(), step.groups.apply_point(stream_ref))),
         }
-    }
-
-    /// Acknowledges a retry once its original is as durable as any acknowledged batch.
-    pub(super) fn acknowledge_retry(
-        &mut self,
-        step: &mut Step<'_>,
-        stream_ref: StreamRef,
-        original: StoredBatch,
-        to: ReplyTo,
-        arrived_us: u64,
-    ) -> Result<(), PendingFailure> {
-        let stream = step.groups.stream(stream_ref);
-        let config = Arc::clone(stream.config());
-        let now_us = step.now.mono_us;
-        let end = original.end();
-        let times = AppendTimes::without_write(arrived_us, now_us);
-        let trim_point = stream.applied.trim_point;
-        let class = step.cx.config.class_of(&config);
-        // This node may have been deposed, so it reports the tail that the original has caused.
-        let appended =
-            Appended { start: original.first, end, tail: end, trim_point, stream: stream_ref.id, class, times };
-        if end.seq_num <= stream.applied.tail.seq_num {
-            self.replicator.reply_committed(&step.cx.config, to, Reply::Appended(appended), step.effects);
-        } else {
-            self.check_space(step, step.groups[stream_ref.slot].id, WritePurpose::Data)?;
-            // The reply to an unchanged configuration succeeds or fails with the entries around it.
-            step.stage_configure(stream_ref, config, Some((to, Reply::Appended(appended))));
-        }
-        step.cx.stats.duplicate_batches_total += 1;
-        Ok(())
     }
 
     /// Keeps the shard within its memory for writers, after a batch of one was applied.

@@ -55,7 +55,8 @@ pub(in crate::shard::raft) struct SnapshotHead {
     row: GroupRow,
     tiered_up_to: u64,
     chunks: ChunkList,
-    has_keyed_rows: bool,
+    /// The cursor that follows the chunk list.
+    next: SnapshotCursor,
 }
 
 /// A response that has not been sent yet.
@@ -148,11 +149,13 @@ impl Replicator {
                 dropped_ranges: step.groups.iter().flat_map(|it| it.applied.streams.dropped_ranges()).collect(),
                 ..checkpointer.group_row(group)
             });
+            let keys = group.applied.keys.numbers();
+            let has_keyed_rows = !group.applied.keyed_rows.is_empty();
             let head = SnapshotHead {
                 row: GroupRow { member: group.member_row(&step.cx.config.membership), ..row },
                 tiered_up_to: tiered.up_to,
                 chunks: tiered.chunks.snapshot(),
-                has_keyed_rows: !group.applied.keyed_rows.is_empty(),
+                next: if keys.end > 0 { SnapshotCursor::Keys(keys) } else { first_rows(id, has_keyed_rows) },
             };
             self.per_group[slot].snapshot_heads.insert(to, head);
             self.retain_log_for(step, slot, to);
@@ -164,7 +167,7 @@ impl Replicator {
         let next = if end < head.chunks.len() {
             SnapshotCursor::Chunks { index: applied_index, position: end as u64 }
         } else {
-            first_rows(id, head.has_keyed_rows)
+            head.next.clone()
         };
         let page: Vec<Chunk> = head.chunks.iter_from(position).take(PAGE_CHUNKS).copied().collect();
         let mut pieces = PieceWriter::default();

@@ -98,6 +98,9 @@ pub(super) fn removes_name(op: &ControlOp) -> bool {
         | ControlOp::PutLease { .. }
         | ControlOp::SetLease { .. }
         | ControlOp::SetKeyRule { .. }
+        | ControlOp::SetEpoch { .. }
+        | ControlOp::Repeat(_)
+        | ControlOp::ChangeKeys(_)
         | ControlOp::SetAside { .. }
         | ControlOp::PutBasin { .. }
         | ControlOp::ChangeChunks { .. }
