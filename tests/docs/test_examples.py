@@ -102,8 +102,11 @@ def code_lines(code):
         (AGENT_TUTORIAL, "python", "clients/python/examples/agent/*.py"),
         (AGENT_TUTORIAL, "js", "clients/python/examples/agent/run.html"),
         (ROOT / "docs/guides/failing-records.md", "python", "clients/python/examples/jobs.py"),
+        (ROOT / "docs/guides/event-sourcing.md", "go", "clients/go/examples/orders/*.go"),
+        (ROOT / "docs/guides/event-sourcing.md", "java", "examples/java-orders/src/main/java/*.java"),
+        (ROOT / "docs/guides/grpc-retries.md", "java", "examples/java-orders/src/main/java/SafeAppend.java"),
     ],
-    ids=["chat", "agent", "agent-page", "failing-records"],
+    ids=["chat", "agent", "agent-page", "failing-records", "orders-go", "orders-java", "safe-append"],
 )
 def test_excerpts_are_in_the_example_program(page, language, sources):
     """An excerpt may omit code where it has an empty line."""
