@@ -22,6 +22,7 @@ jobs:
         with:
           persist-credentials: false
       - uses: ./.github/actions/set-up
+      - uses: ./.github/actions/set-up-java
       - name: Run the quick tier and the CI tier
         run: .ci/run
 

@@ -41,18 +41,7 @@ jobs:
           fetch-depth: 0
           persist-credentials: false
       - uses: ./.github/actions/set-up
-      - uses: actions/setup-java@v5
-        with:
-          distribution: temurin
-          java-version: 25
-      - name: Install Maven
-        env:
-          VERSION: 3.10.3
-        run: |
-          releases=https://repo.maven.apache.org/maven2/org/apache/maven/apache-maven
-          curl --fail --silent --show-error "$releases/$VERSION/apache-maven-$VERSION-bin.tar.gz" |
-              tar -xz -C "$RUNNER_TEMP"
-          echo "$RUNNER_TEMP/apache-maven-$VERSION/bin" >>"$GITHUB_PATH"
+      - uses: ./.github/actions/set-up-java
       - name: Install micromamba, with which the tests install MinIO
         uses: mamba-org/setup-micromamba@v2
       # Loop devices, mounts and namespaces need root.

@@ -23,9 +23,9 @@ def test_go_vet():
     """The modules take turns, so that the packages which they share are compiled only once."""
     for manifest in find_files(":(glob)**/go.mod"):
         run("go", "vet", "./...", cwd=(ROOT / manifest).parent, environment=GO_ENVIRONMENT)
-    # This program has no module. The benchmark builds it inside the Go client.
-    program = ROOT / "benches/scripts/measurements/compare/load.go"
-    run("go", "vet", program, cwd=ROOT / "clients/go", environment=GO_ENVIRONMENT)
+    # These programs have no module. They are built inside the Go client.
+    for program in ("benches/scripts/measurements/compare/load.go", "tests/clients/stubs/safe_append.go"):
+        run("go", "vet", ROOT / program, cwd=ROOT / "clients/go", environment=GO_ENVIRONMENT)
 
 
 def test_oxlint():

@@ -27,7 +27,7 @@ CURRENT = {
         ("ci", "go", "go version go1.19.8 linux/amd64", "Go 1.27 or newer"),
         ("ci", "go", None, "Go 1.27 or newer, but `go version` found none"),
         ("ci", "node", "v18.20.4", "Node.js 26 or newer"),
-        ("deep", "javac", "javac 17.0.15", "Java 25 or newer"),
+        ("ci", "javac", "javac 17.0.15", "Java 25 or newer"),
         ("deep", "mvn", "Apache Maven 3.8.7", "Maven 3.10 or newer"),
     ],
 )
