@@ -68,7 +68,7 @@ type memberSession struct {
 	mayReturn bool
 	// True while long jobs occupy all slots, and the member returns its other streams.
 	isBusy bool
-	// True if the server does not know of the running jobs yet, or of a change of isBusy.
+	// True if the server does not know of a running job yet, or of a change of isBusy.
 	hasUnreportedChange bool
 }
 
@@ -93,6 +93,8 @@ type job struct {
 	startedAt time.Time
 	// The time at which the job exceeded its limit and its event failed, or zero.
 	abandonedAt time.Time
+	// True once tick has found that it is a long job, or the member is stopping.
+	isLong bool
 	// True if other streams were returned while it ran. Its stream must then not go ahead of them.
 	mustYield bool
 	// The state machine does not use it.
@@ -135,10 +137,13 @@ func (m *member) endSession() {
 	}
 }
 
-// stop makes the reports give up all streams but those of the running jobs.
+// stop starts no further job. The reports then give up all streams but those of the running jobs.
 func (m *member) stop() {
 	m.isStopping = true
 	m.session.setBusy(false)
+	for running := range m.jobs {
+		running.isLong = true
+	}
 }
 
 // receive queues an event of the current session, unless it follows a failed one or repeats a successful one.
@@ -184,8 +189,10 @@ func (m *member) receive(event Event, now time.Time) {
 	m.refresh(stream)
 }
 
-// canStart reports whether next or startJob would return an event.
-func (m *member) canStart() bool { return len(m.ready) > 0 && len(m.jobs) < m.concurrency }
+// canStart reports whether an event and a slot are ready for next or startJob.
+func (m *member) canStart() bool {
+	return !m.isStopping && len(m.ready) > 0 && len(m.jobs) < m.concurrency
+}
 
 // next finishes the event that it has returned last, and returns the oldest queued one.
 func (m *member) next() (Event, bool) {
@@ -233,7 +240,8 @@ func (m *member) fail(event Event, cause error) {
 
 // startJob returns a job for the oldest event whose stream has none, or nil.
 func (m *member) startJob(now time.Time) *job {
-	if !m.canStart() {
+	// Once its stream has a job, an overlong queue would no longer count, and the session would never restart.
+	if !m.canStart() || m.isOverloaded(now) {
 		return nil
 	}
 	stream := m.ready[0]
@@ -268,11 +276,15 @@ func (m *member) endJob(ended *job, err error) {
 	m.refresh(stream)
 }
 
-// returnStreamsIfBusy checks whether long jobs occupy all slots. If so, it returns the streams that have waited.
-func (m *member) returnStreamsIfBusy(now time.Time) {
+// tick finds new long jobs. If long jobs occupy all slots, it returns the streams that have waited.
+func (m *member) tick(now time.Time) {
 	longCount := 0
 	for running := range m.jobs {
-		if running.isAbandoned() || now.Sub(running.startedAt) >= longJobTime {
+		if !running.isLong && now.Sub(running.startedAt) >= longJobTime {
+			running.isLong = true
+			m.session.hasUnreportedChange = true
+		}
+		if running.isLong || running.isAbandoned() {
 			longCount++
 		}
 	}
@@ -388,7 +400,7 @@ func (m *member) longJobs(now time.Time) []*millracepb.LongJob {
 	var listed []*millracepb.LongJob
 	for running := range m.jobs {
 		event := running.event
-		isLong := (m.isStopping || now.Sub(running.startedAt) >= longJobTime) && !running.isAbandoned()
+		isLong := (running.isLong || now.Sub(running.startedAt) >= longJobTime) && !running.isAbandoned()
 		if !isLong || !event.hasCursor() || !m.owns(event.delivery.session) {
 			continue
 		}

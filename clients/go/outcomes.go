@@ -75,9 +75,9 @@ func (o outcomes) addFailure(event Event, cause error) {
 	failed := event.delivery
 	failure := &millracepb.EventFailure{Cursor: failed.cursor, Unstarted: cause == errUnstarted}
 	if cause != nil && !failure.Unstarted {
-		reason := cause.Error()
-		// A request with invalid UTF-8 cannot be encoded.
-		failure.Reason = strings.ToValidUTF8(reason[:min(len(reason), reasonBytesMax)], "?")
+		// A request with invalid UTF-8 cannot be encoded. The second call removes a character that the limit has split.
+		reason := strings.ToValidUTF8(cause.Error(), "?")
+		failure.Reason = strings.ToValidUTF8(reason[:min(len(reason), reasonBytesMax)], "")
 	}
 	if retry := (*RetryLater)(nil); errors.As(cause, &retry) {
 		failure.DelayMs = proto.Uint32(uint32(min(max(retry.Delay, 0), retryDelayMax).Milliseconds()))

@@ -143,8 +143,7 @@ func (r *runner) startJobs() {
 		if m.isOverloaded(now) {
 			r.restartSession(m, "handler has become slow; returning the queued events")
 		}
-		for m.canStart() {
-			started := m.startJob(now)
+		for started := m.startJob(now); started != nil; started = m.startJob(now) {
 			ctx, cancel := context.WithCancelCause(r.ctx)
 			started.cancel = cancel
 			go r.runJob(ctx, started)
@@ -152,10 +151,10 @@ func (r *runner) startJobs() {
 	})
 }
 
-// releaseStreams returns the waiting streams of a busy member, and bounds the number of those that it remembers.
+// releaseStreams finds long jobs, returns the waiting streams of a busy member, and bounds those that it remembers.
 func (r *runner) releaseStreams() {
 	r.subscription.update(func(m *member) {
-		m.returnStreamsIfBusy(time.Now())
+		m.tick(time.Now())
 		if m.hasTooManyFailedStreams() {
 			r.restartSession(m, "too many streams have failed or were returned; restarting the session")
 		}
@@ -225,22 +224,28 @@ func (r *runner) runJob(ctx context.Context, started *job) {
 }
 
 func (r *runner) handle(ctx context.Context, event Event) error {
-	batch := Batch{
-		Stream: event.Stream, StreamID: event.StreamID, Records: event.Records,
-		Attempt: event.Attempt, Failures: event.Failures, RetryCause: event.RetryCause,
-	}
 	switch {
 	case event.Err != nil:
 		r.logger.Warn("stream cannot be read; retrying", "stream", event.Stream, "error", event.Err.Error())
 	case event.Trimmed != nil:
 		r.logger.Warn("records were trimmed before they were delivered",
 			"stream", event.Stream, "start_seq_num", event.Trimmed.Start, "end_seq_num", event.Trimmed.End)
-		if batch.Failures < missedFailuresMax {
-			batch.Missed = event.Trimmed.End - event.Trimmed.Start
-			return r.handler(ctx, batch)
-		}
-	case len(event.Records) > 0:
+	}
+	if batch, ok := handlerBatchOf(event); ok {
 		return r.handler(ctx, batch)
 	}
 	return nil
+}
+
+// handlerBatchOf returns the argument of the handler, or false if the event is committed without it.
+func handlerBatchOf(event Event) (Batch, bool) {
+	batch := Batch{
+		Stream: event.Stream, StreamID: event.StreamID, Records: event.Records,
+		Attempt: event.Attempt, Failures: event.Failures, RetryCause: event.RetryCause,
+	}
+	if event.Trimmed != nil {
+		batch.Missed = event.Trimmed.End - event.Trimmed.Start
+		return batch, batch.Failures < missedFailuresMax
+	}
+	return batch, len(event.Records) > 0
 }

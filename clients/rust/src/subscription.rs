@@ -11,6 +11,8 @@ mod run;
 mod shared_member;
 #[cfg(test)]
 mod test_events;
+#[cfg(test)]
+mod trace_tests;
 
 use std::fmt;
 use std::pin::Pin;

@@ -3,9 +3,10 @@
 // This is a state machine without I/O or a clock. docs/contributors/client-rules.md lists its rules.
 
 import { type FailureCause, type Outcome, Outcomes, UNSTARTED } from "./outcomes.js";
-import type { SubscriptionEvent } from "./records.js";
+import { type Batch, batchOf, decodeEvent, type SubscriptionEvent } from "./records.js";
 import { HandledSpans, type Span } from "./repeats.js";
-import type { Commit, LongJob, StreamEvent } from "./wire.js";
+import type { ServerEvent } from "./session.js";
+import type { Commit, LongJob, StreamEvent, SubscriptionEvents } from "./wire.js";
 
 const LONG_JOB_MS = 1000;
 /** The window is about two seconds of work, so this wait means that the handler has become much slower. */
@@ -17,6 +18,8 @@ const CANCELLATION_MS = 500;
 const RETURN_WAIT_MS = 2000;
 /** A failed or returned stream may never come back. Beyond this number, the member restarts its session. */
 const FAILED_STREAMS_MAX = 10_000;
+/** After this many failures, a batch that only reports missed records no longer holds up its stream. */
+const MISSED_FAILURES_MAX = 3;
 
 /** An event that has a cursor. */
 export interface Arrival extends StreamEvent {
@@ -31,6 +34,8 @@ export interface Job {
   startedAt: number;
   /** The time at which the job exceeded its limit, and its event failed. */
   abandonedAt?: number;
+  /** True once `tick` has found that it is a long job, or the member is stopping. */
+  isLong?: boolean;
   /** True if other streams were returned while it ran. Its stream must then not go ahead of them. */
   mustYield?: boolean;
   cancellation: AbortController;
@@ -67,7 +72,7 @@ class MemberSession {
   mayReturn = false;
   /** True while long jobs occupy all slots, and the member returns its other streams. */
   isBusy = false;
-  /** True if the server does not know of the running jobs yet, or of a change of `isBusy`. */
+  /** True if the server does not know of a running job yet, or of a change of `isBusy`. */
   hasUnreportedChange = false;
 
   constructor(
@@ -130,6 +135,7 @@ export class Member {
   stop(): void {
     this.isStopping = true;
     this.session.setBusy(false);
+    for (const job of this.jobs) job.isLong = true;
   }
 
   /** Queues an event of the current session, unless it follows a failed one or repeats a successful one. */
@@ -169,6 +175,8 @@ export class Member {
   /** Returns a job for the oldest event whose stream has none, if a job may start. */
   startJob(now: number): Job | undefined {
     if (this.isStopping || this.jobs.size >= this.concurrency) return undefined;
+    // Once its stream has a job, this queue would no longer count, and the session would never restart.
+    if (this.isOverloaded(now)) return undefined;
     const oldest = this.#ready.shift();
     if (!oldest) return undefined;
     const stream = this.#streams.get(oldest.stream_id)!;
@@ -199,12 +207,15 @@ export class Member {
     }
   }
 
-  /** Checks whether long jobs occupy all slots. If so, returns the streams that have waited for a slot. */
-  returnStreamsIfBusy(now: number): void {
+  /** Finds new long jobs. If long jobs occupy all slots, returns the streams that have waited for a slot. */
+  tick(now: number): void {
     const { session } = this;
-    const longJobs = [...this.jobs].filter(
-      (job) => job.abandonedAt !== undefined || now - job.startedAt >= LONG_JOB_MS,
-    );
+    for (const job of this.jobs) {
+      if (job.isLong || now - job.startedAt < LONG_JOB_MS) continue;
+      job.isLong = true;
+      session.hasUnreportedChange = true;
+    }
+    const longJobs = [...this.jobs].filter((job) => job.isLong || job.abandonedAt !== undefined);
     session.setBusy(session.isOpen && session.mayReturn && !this.isStopping && longJobs.length >= this.concurrency);
     if (!session.isBusy) return;
     const isDue = (event: QueuedEvent) => event.delivery.may_return && now - event.arrivedAt >= RETURN_WAIT_MS;
@@ -217,12 +228,17 @@ export class Member {
     for (const job of this.jobs) job.mustYield ||= returned.length > 0;
   }
 
-  /** Fails the event of a job, which keeps its slot and its stream until it ends. */
-  abandonJob(job: Job, error: Error, now: number): void {
-    job.abandonedAt = now;
-    this.#fail(job.stream, job.event, error);
-    // Events are left if the stream has started again meanwhile.
-    if (job.stream.queue.length > 0) this.#fail(job.stream, this.#dequeue(job.stream), error);
+  /** Fails and returns the jobs that have run for `timeMaxMs`. They keep their slots and streams until they end. */
+  abandonJobs(now: number, timeMaxMs: number, reason: string): Job[] {
+    const overdue = [...this.jobs].filter((job) => job.abandonedAt === undefined && now - job.startedAt >= timeMaxMs);
+    for (const job of overdue) {
+      const error = new Error(reason);
+      job.abandonedAt = now;
+      this.#fail(job.stream, job.event, error);
+      // Events are left if the stream has started again meanwhile.
+      if (job.stream.queue.length > 0) this.#fail(job.stream, this.#dequeue(job.stream), error);
+    }
+    return overdue;
   }
 
   stuckJobsCount(now: number): number {
@@ -296,7 +312,7 @@ export class Member {
 
   #longJobs(now: number): LongJob[] {
     return [...this.jobs]
-      .filter((job) => this.isStopping || now - job.startedAt >= LONG_JOB_MS)
+      .filter((job) => job.isLong || now - job.startedAt >= LONG_JOB_MS)
       .filter((job) => job.abandonedAt === undefined && this.#owns(job.event.session))
       .map(({ event, stream }) => ({
         cursor: event.cursor,
@@ -333,6 +349,21 @@ export class Member {
     if (first) this.#ready.splice(this.#ready.findLastIndex((event) => event.order < first.order) + 1, 0, first);
     else if (!stream.chain.hasFailed) this.#streams.delete(stream.id);
   }
+}
+
+/** Returns `undefined` for an event without a cursor. One of an unknown kind is treated as an empty batch. */
+export function arrivalOf(event: ServerEvent<SubscriptionEvents>): Arrival | undefined {
+  if (event.name !== "batch" && event.name !== "trimmed" && !("cursor" in event.data)) return undefined;
+  const { stream, stream_id, end_seq_num, cursor, delivery } = event.data as StreamEvent;
+  return { stream, stream_id, end_seq_num, cursor, delivery, bytes: event.bytes, content: decodeEvent(event) };
+}
+
+/** Returns the argument of the handler, or `undefined` if the event is committed without it. */
+export function handlerBatchOf(event: Arrival): Batch | undefined {
+  const { content } = event;
+  if (content?.type !== "trimmed") return content?.type === "batch" ? content : undefined;
+  const batch = batchOf(event, [], content.end - content.start);
+  return batch.failures < MISSED_FAILURES_MAX ? batch : undefined;
 }
 
 function spanOf({ content, delivery, end_seq_num: end }: Arrival): Span | undefined {

@@ -1,6 +1,6 @@
 // The results of a member's events, from their end until they are committed.
 
-import { toBytes, toText } from "./bytes.js";
+import { toText } from "./bytes.js";
 import { describe, RetryLater } from "./errors.js";
 import type { Failure, StreamEvent } from "./wire.js";
 
@@ -79,7 +79,10 @@ export class Outcomes {
 
 function newFailure(cursor: string, cause: FailureCause): Failure {
   if (cause === UNSTARTED) return { cursor, unstarted: true };
-  const reason = toText(toBytes(describe(cause)).subarray(0, REASON_BYTES_MAX));
+  const bytes = new Uint8Array(REASON_BYTES_MAX);
+  // This writes only whole characters.
+  const { written } = new TextEncoder().encodeInto(describe(cause), bytes);
+  const reason = toText(bytes.subarray(0, written));
   if (!(cause instanceof RetryLater)) return { cursor, reason };
   return { cursor, reason, delay_ms: Math.ceil(Math.min(Math.max(0, cause.delayMs), RETRY_DELAY_MS_MAX)) };
 }

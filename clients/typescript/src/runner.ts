@@ -3,9 +3,9 @@
 import { Committer } from "./committer.js";
 import { AttemptError, check, decoding, describe, RetryLater } from "./errors.js";
 import { type Headers, IS_NODE, segment } from "./http.js";
-import { type Job, Member } from "./member.js";
+import { arrivalOf, handlerBatchOf, type Job, Member } from "./member.js";
 import { checkNames, type Names } from "./options.js";
-import { type Batch, batchOf, decodeEvent } from "./records.js";
+import type { Batch } from "./records.js";
 import { type Query, type ServerEvent, Sessions } from "./session.js";
 import type { Logger } from "./settings.js";
 import type { Transport } from "./transport.js";
@@ -17,8 +17,6 @@ const SUPERVISION_INTERVAL_MS = 250;
 const QUEUE_BYTES_MAX = 64 << 20;
 /** Handlers that await no I/O would starve the heartbeats. After this time, no job starts until a timer has run. */
 const TIME_SLICE_MS = 20;
-/** After this many failures, a batch that only reports missed records no longer holds up its stream. */
-const MISSED_FAILURES_MAX = 3;
 
 /** Processes one batch. `signal` is aborted when the handler exceeds its time limit, or when `run` fails. */
 export type Handler = (batch: Batch, signal: AbortSignal) => unknown;
@@ -124,7 +122,7 @@ export class Runner {
     while (!(member.isStopping && this.#isIdle())) {
       await sleep(SUPERVISION_INTERVAL_MS, this.#scope.signal);
       this.#cancelJobs(this.#jobTimeMaxMs, "the handler did not finish within its time limit");
-      member.returnStreamsIfBusy(performance.now());
+      member.tick(performance.now());
       this.#dispatch();
       if (member.isStopping) continue;
       await this.#leaveWhileStuck();
@@ -193,15 +191,14 @@ export class Runner {
   }
 
   #apply(event: ServerEvent<SubscriptionEvents>): void {
-    const { name, data, bytes } = event;
-    if (name === "stream_error") {
+    const { name, data } = event;
+    const arrival = arrivalOf(event);
+    if (arrival) {
+      this.#member.receive(arrival, performance.now());
+    } else if (name === "stream_error") {
       this.#logger.warn(`stream cannot be read; retrying: ${JSON.stringify(data.stream)}: ${data.message}`);
     } else if (name === "ping" && data.member_id && !this.#hasLeft) {
       this.#member.startSession(data.member_id, data.session_id);
-    } else if (name === "batch" || name === "trimmed") {
-      const { stream, stream_id, end_seq_num, cursor, delivery } = data;
-      const arrival = { stream, stream_id, end_seq_num, cursor, delivery, bytes, content: decodeEvent(event) };
-      this.#member.receive(arrival, performance.now());
     }
   }
 
@@ -238,20 +235,19 @@ export class Runner {
 
   /** Returns the handler's error, if there is one. */
   async #handle({ event, cancellation }: Job): Promise<Error | undefined> {
-    let { content } = event;
+    const { content } = event;
     if (content?.type === "trimmed") {
       const range = `${content.start} to ${content.end - 1} of ${JSON.stringify(content.stream)}`;
       this.#logger.warn(`records were trimmed before they were delivered: ${range}`);
-      content = batchOf(event, [], content.end - content.start);
-      if (content.failures >= MISSED_FAILURES_MAX) return undefined;
     }
-    if (content?.type !== "batch") return undefined;
+    const batch = handlerBatchOf(event);
+    if (!batch) return undefined;
     try {
-      await this.handler(content, cancellation.signal);
+      await this.handler(batch, cancellation.signal);
       return undefined;
     } catch (caught) {
       const error = caught instanceof Error ? caught : new Error(describe(caught));
-      const place = `stream ${JSON.stringify(content.stream)} in attempt ${content.attempt}`;
+      const place = `stream ${JSON.stringify(batch.stream)} in attempt ${batch.attempt}`;
       const details = error instanceof RetryLater ? error.message : error.stack;
       if (!cancellation.signal.aborted) this.#logger.warn(`handler has failed for ${place}: ${details}`);
       return error;
@@ -259,13 +255,9 @@ export class Runner {
   }
 
   #cancelJobs(timeMaxMs: number, reason: string): void {
-    const now = performance.now();
-    for (const job of this.#member.jobs) {
-      if (job.abandonedAt !== undefined || now - job.startedAt < timeMaxMs) continue;
+    for (const job of this.#member.abandonJobs(performance.now(), timeMaxMs, reason)) {
       this.#logger.warn(`handler is cancelled for stream ${JSON.stringify(job.event.stream)}: ${reason}`);
-      const error = new Error(reason);
-      this.#member.abandonJob(job, error, now);
-      job.cancellation.abort(error);
+      job.cancellation.abort(new Error(reason));
     }
   }
 }

@@ -1,175 +1,184 @@
-// The state machine of a member, in orders of events that a server seldom produces. It needs no server.
+// Runs clients/member-traces.txt against the state machine of a member. It needs no server.
 
 import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
 import { test } from "node:test";
 import { build } from "esbuild";
 
-// The package does not export this class.
-const source = { absWorkingDir: import.meta.dirname, entryPoints: ["../src/member.ts"] };
-const { outputFiles } = await build({ ...source, bundle: true, format: "esm", target: "es2023", write: false });
-const { Member } = await import(`data:text/javascript,${encodeURIComponent(outputFiles[0].text)}`);
+// The package does not export the state machine.
+const contents = 'export * from "../src/member.ts"; export { RetryLater } from "../src/errors.ts";';
+const stdin = { contents, resolveDir: import.meta.dirname };
+const { outputFiles } = await build({ stdin, bundle: true, format: "esm", target: "es2023", write: false });
+const bundle = `data:text/javascript,${encodeURIComponent(outputFiles[0].text)}`;
+const { arrivalOf, handlerBatchOf, Member, RetryLater } = await import(bundle);
 
-function startedMember(concurrency = 1) {
-  const member = new Member(concurrency);
-  member.startSession("member", 1);
-  return member;
+function parseOptions(words) {
+  const pairs = words.map((word) => word.split("="));
+  return Object.fromEntries(pairs.map(([name, value = true]) => [name, /^\d+$/.test(value) ? Number(value) : value]));
 }
 
-function reconnect(member, memberId = "member") {
-  member.endSession();
-  member.startSession(memberId, 2);
+function serverEvent(cursor, { kind = "batch", timestamp = 0, ...fields }) {
+  const [streamId, first, end] = cursor.match(/\d+/g).map(Number);
+  const length = kind === "batch" ? end - first : 0;
+  const records = Array.from({ length }, (_, index) => ({ seq_num: first + index, timestamp }));
+  const delivery = { attempt: 1, weight: length || 1, report_after: 100, generation: 0, ...fields };
+  const range = { start_seq_num: first, end_seq_num: end };
+  const data = { stream: "s", stream_id: String(streamId), cursor, delivery, records, ...range };
+  return { name: kind === "empty" ? "batch" : kind, data, bytes: 0 };
 }
 
-/** The event's cursor names the stream and the first record. */
-function deliver(member, streamId, seqNum, { count = 1, timestamp = 0, now = 0, ...flags } = {}) {
-  const records = Array.from({ length: count }, (_, index) => ({ seqNum: seqNum + index, timestamp }));
-  const delivery = { attempt: 1, weight: 1, report_after: 100, generation: 0, ...flags };
-  const event = { stream_id: String(streamId), end_seq_num: seqNum + count, cursor: `${streamId}:${seqNum}` };
-  member.receive({ ...event, delivery, bytes: 0, content: { type: "batch", records } }, now);
+function describeFailure({ cursor, unstarted, delay_ms, reason }) {
+  if (delay_ms !== undefined) return `postponed=${cursor}/${delay_ms}/${reason}`;
+  return `${unstarted ? "returned" : "failed"}=${cursor}`;
 }
 
-function handleAll(member) {
-  const cursors = [];
-  for (let job = member.startJob(0); job; job = member.startJob(0)) {
-    cursors.push(job.event.cursor);
-    member.endJob(job);
+function namesOfTrue(flags) {
+  return Object.keys(flags).filter((name) => flags[name]);
+}
+
+/** Has a method for each step, which returns the words of its result. */
+class Player {
+  now = 0;
+  sessionId = 100;
+  jobs = new Map();
+
+  play(step) {
+    const loop = step.match(/^for (\d+): (.+)$/);
+    if (loop) {
+      for (let index = 0; index < Number(loop[1]); index++) {
+        for (const inner of loop[2].replaceAll("$", index).split("; ")) this.play(inner);
+      }
+      return;
+    }
+    const [action, expected] = step.split(" -> ");
+    const [command, ...args] = action.split(" ");
+    const result = this[command](...args)?.join(" ") || "nothing";
+    if (expected) assert.equal(`${action} -> ${result}`, step);
   }
-  return cursors;
+
+  only() {}
+
+  run(concurrency) {
+    this.member = new Member(Number(concurrency));
+    this.connect("first");
+  }
+
+  event(cursor, ...options) {
+    const arrival = arrivalOf(serverEvent(cursor, parseOptions(options)));
+    if (arrival) this.member.receive(arrival, this.now);
+  }
+
+  start() {
+    const started = [];
+    for (let job = this.member.startJob(this.now); job; job = this.member.startJob(this.now)) {
+      this.jobs.set(job.event.cursor, job);
+      if (handlerBatchOf(job.event)) started.push(job.event.cursor);
+      else this.member.endJob(job);
+    }
+    return started;
+  }
+
+  drain() {
+    const handled = [];
+    for (let started = this.start(); started.length > 0; started = this.start()) {
+      handled.push(...started);
+      for (const cursor of started) this.ack(cursor);
+    }
+    return handled;
+  }
+
+  batch(cursor) {
+    const { records, missed, attempt, failures, retryCause = "" } = handlerBatchOf(this.jobs.get(cursor).event);
+    const fields = { records: records.length, missed, attempt, failures, retry_cause: retryCause };
+    return Object.entries(fields).map((field) => field.join("="));
+  }
+
+  ack(cursor) {
+    this.member.endJob(this.jobs.get(cursor));
+  }
+
+  fail(cursor, ...options) {
+    const { delay_ms, reason } = parseOptions(options);
+    this.member.endJob(this.jobs.get(cursor), reason ? new RetryLater(delay_ms, reason) : new Error("scripted"));
+  }
+
+  wait(durationMs) {
+    const { member } = this;
+    this.now += Number(durationMs);
+    member.tick(this.now);
+    if (!member.isStopping && (member.isOverloaded(this.now) || member.hasTooManyFailedStreams())) member.endSession();
+  }
+
+  cancel(limitMs) {
+    return this.member.abandonJobs(this.now, Number(limitMs), "too slow").map((job) => job.event.cursor);
+  }
+
+  stuck() {
+    return [this.member.stuckJobsCount(this.now)];
+  }
+
+  stop() {
+    this.member.stop();
+  }
+
+  disconnect() {
+    this.member.endSession();
+  }
+
+  connect(memberId) {
+    this.member.endSession();
+    this.member.startSession(memberId, ++this.sessionId);
+  }
+
+  refuse() {
+    this.member.id = undefined;
+    this.member.endSession();
+  }
+
+  due() {
+    const { isCommitDue, isReportDue, session } = this.member;
+    return namesOfTrue({ commit: isCommitDue, report: isReportDue, reconnect: !session.isOpen });
+  }
+
+  report() {
+    const { report } = this.member.startReport(this.now);
+    if (!report) return [];
+    const { session_id, finished, long_jobs, stopping, busy } = report;
+    assert.equal(session_id, this.sessionId);
+    const longJobs = long_jobs.map(({ cursor, weight }) => `long=${cursor}/${weight}`);
+    return [`finished=${finished}`, ...longJobs.sort(), ...namesOfTrue({ stopping, busy })];
+  }
+
+  send() {
+    this.member.isCommitDue = false;
+    this.inFlight = this.member.outcomes.commits();
+    const bodies = this.inFlight.map((outcomes) => this.member.commitBody(outcomes, this.now));
+    return bodies.flatMap(({ cursors, failures = [] }) => [...cursors, ...failures.map(describeFailure)]).sort();
+  }
+
+  stored() {
+    for (const outcomes of this.inFlight) this.member.outcomes.forget(outcomes);
+  }
+
+  commit() {
+    const sent = this.send();
+    this.stored();
+    return sent;
+  }
+
+  requests() {
+    return this.member.outcomes.commits().map((outcomes) => outcomes.length);
+  }
 }
 
-/** Returns the pending cursors and failures, and forgets them. */
-function commit(member) {
-  return member.outcomes.commits().flatMap((outcomes) => {
-    const { cursors, failures } = member.commitBody(outcomes, 0);
-    member.outcomes.forget(outcomes);
-    return [...cursors, ...failures];
+const [, ...traces] = readFileSync(new URL("../../member-traces.txt", import.meta.url), "utf8").split("\n== ");
+assert(traces.length > 0);
+for (const trace of traces) {
+  const [name, ...lines] = trace.split(/\r?\n/);
+  const steps = lines.filter((line) => line.startsWith("    ")).map((line) => line.trim());
+  if (steps[0].startsWith("only ") && !steps[0].includes("typescript")) continue;
+  test(name, () => {
+    const player = new Player();
+    for (const step of steps) player.play(step);
   });
 }
-
-function isBusyAt(member, now) {
-  member.returnStreamsIfBusy(now);
-  return member.startReport(now).report.busy;
-}
-
-test("a repeat that is queued behind its job is committed without the handler", () => {
-  const member = startedMember();
-  deliver(member, 1, 0, { count: 2 });
-  const job = member.startJob(0);
-  reconnect(member);
-  deliver(member, 1, 0, { at_position: true });
-  deliver(member, 1, 1);
-  deliver(member, 1, 2);
-  member.endJob(job);
-  assert.deepEqual(commit(member), ["1:1", "1:0"]);
-  assert.deepEqual(handleAll(member), ["1:2"]);
-});
-
-test("a repeat that arrives later is committed without a slot", () => {
-  const member = startedMember();
-  deliver(member, 1, 0, { count: 4 });
-  handleAll(member);
-  commit(member);
-  reconnect(member);
-  deliver(member, 2, 0);
-  member.startJob(0);
-  deliver(member, 1, 0, { count: 2, at_position: true });
-  deliver(member, 1, 2, { count: 2 });
-  assert.deepEqual(commit(member), ["1:2"]);
-  assert.equal(member.session.finished, 2);
-});
-
-test("a later event is handled unless it is covered wholly", () => {
-  const changes = [{ generation: 1 }, { count: 2 }, { seqNum: 4, count: 2 }, { timestamp: 1 }, { memberId: "another" }];
-  for (const { memberId, seqNum = 5, ...change } of changes) {
-    const member = startedMember();
-    deliver(member, 1, 5);
-    handleAll(member);
-    reconnect(member, memberId);
-    deliver(member, 1, seqNum, { at_position: true, ...change });
-    assert.deepEqual(handleAll(member), [`1:${seqNum}`]);
-  }
-});
-
-test("a success runs again after an earlier event has run again", () => {
-  const member = startedMember();
-  deliver(member, 1, 1);
-  handleAll(member);
-  deliver(member, 1, 0, { at_position: true });
-  deliver(member, 1, 1);
-  assert.deepEqual(handleAll(member), ["1:0", "1:1"]);
-});
-
-test("a success is remembered although later events have run", () => {
-  const member = startedMember();
-  for (const expected of [["1:0", "1:1", "1:2"], []]) {
-    for (const seqNum of [0, 1, 2]) deliver(member, 1, seqNum, { at_position: seqNum === 0 });
-    assert.deepEqual(handleAll(member), expected);
-  }
-});
-
-test("the oldest of too many successes is forgotten", () => {
-  const member = startedMember();
-  for (let streamId = 0; streamId < 10_000; streamId++) deliver(member, streamId, 0);
-  deliver(member, 0, 1);
-  deliver(member, 10_000, 0);
-  handleAll(member);
-  deliver(member, 0, 1, { at_position: true });
-  deliver(member, 1, 0, { at_position: true });
-  deliver(member, 2, 0, { at_position: true });
-  assert.deepEqual(handleAll(member), ["1:0"]);
-});
-
-test("a busy member returns waiting streams and takes them again", () => {
-  const member = startedMember();
-  for (const streamId of [1, 2]) {
-    for (const seqNum of [0, 1]) deliver(member, streamId, seqNum, { may_return: true });
-  }
-  const job = member.startJob(0);
-  assert(!isBusyAt(member, 999));
-  assert(isBusyAt(member, 1000) && !member.isCommitDue);
-  assert(isBusyAt(member, 2000) && member.isCommitDue);
-  deliver(member, 2, 2, { may_return: true });
-  assert.deepEqual(commit(member), [{ cursor: "2:0", unstarted: true }]);
-  assert.equal(member.session.finished, 3);
-  deliver(member, 2, 0, { now: 2000, at_position: true, may_return: true });
-  assert(isBusyAt(member, 3000) && !member.isReportDue);
-  member.endJob(job);
-  assert(member.isReportDue && !member.startReport(3000).report.busy);
-  assert.deepEqual(handleAll(member), ["2:0"]);
-  assert.deepEqual(commit(member).at(-1), { cursor: "1:1", unstarted: true });
-});
-
-test("a member that is not busy returns nothing", () => {
-  for (const reason of ["no permission", "free slot", "stopping", "new session"]) {
-    const member = startedMember(reason === "free slot" ? 2 : 1);
-    deliver(member, 1, 0, { may_return: true });
-    member.startJob(0);
-    deliver(member, 2, 0, { may_return: reason !== "no permission" });
-    if (reason === "stopping") member.stop();
-    if (reason === "new session") reconnect(member);
-    assert.equal(isBusyAt(member, 5000), false, reason);
-    assert.deepEqual(commit(member), [], reason);
-  }
-});
-
-test("an abandoned job occupies its slot", () => {
-  const member = startedMember();
-  deliver(member, 1, 0, { may_return: true });
-  member.abandonJob(member.startJob(0), new Error("too slow"), 100);
-  assert(isBusyAt(member, 100));
-});
-
-test("failed streams are bounded, and forgotten with their session", () => {
-  const member = startedMember();
-  const error = new Error("scripted failure");
-  for (let streamId = 0; streamId <= 10_000; streamId++) {
-    assert(!member.hasTooManyFailedStreams());
-    deliver(member, streamId, 0);
-    member.endJob(member.startJob(0), error);
-  }
-  assert(member.hasTooManyFailedStreams());
-  reconnect(member);
-  assert(!member.hasTooManyFailedStreams());
-  deliver(member, 0, 0, { at_position: true });
-  assert.equal(commit(member).length, 10_000);
-});

@@ -14,7 +14,7 @@ from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 from ._outcomes import EventOutcome, Outcomes, Unstarted
 from ._repeats import HandledSpans, Span
 from .errors import RetryLater
-from .records import Batch, StreamError, Trimmed, decode_batch
+from .records import Batch, Trimmed, decode_batch, decode_event
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -29,6 +29,8 @@ _RETURN_WAIT = 2.0
 """A busy member returns a stream whose first event has waited for this many seconds."""
 _FAILED_STREAMS_MAX = 10_000
 """A failed or returned stream may never come back. Beyond this number, the member restarts its session."""
+_MISSED_FAILURES_MAX = 3
+"""After this many failures, a batch that only reports missed records no longer holds up its stream."""
 
 
 @dataclasses.dataclass(eq=False, slots=True)
@@ -66,14 +68,16 @@ class Delivery:
             self.span = Span(self.generation, records[0].seq_num, self.end, records[-1].timestamp)
 
     @classmethod
-    def decode(cls, content: Batch | Trimmed | StreamError | None, data: Mapping[str, Any], size_bytes: int) -> Self:
-        if isinstance(content, StreamError):
-            raise ValueError("an error has no cursor")
+    def decode(cls, name: str, data: Mapping[str, Any], size_bytes: int) -> Self | None:
+        """Returns None for an event without a cursor. One of an unknown kind is treated as an empty batch."""
+        if name not in ("batch", "trimmed") and "cursor" not in data:
+            return None
+        content = decode_event(name, data)
         if isinstance(content, Trimmed):
             content = decode_batch(data, [], missed=content.end - content.start)
         delivery = data["delivery"]
         return cls(
-            content,
+            content if isinstance(content, Batch) else None,
             int(data["stream_id"]),
             data["cursor"],
             data["end_seq_num"],
@@ -86,6 +90,11 @@ class Delivery:
             may_return=delivery.get("may_return", False),
         )
 
+    def handler_batch(self) -> Batch | None:
+        """Returns the argument of the handler, or None if the event is committed without it."""
+        batch = self.content
+        return batch if batch and (batch.records or batch.failures < _MISSED_FAILURES_MAX) else None
+
 
 @dataclasses.dataclass(eq=False, slots=True)
 class Job:
@@ -95,6 +104,8 @@ class Job:
     started_at: float
     abandoned_at: float | None = None
     """The time at which the job exceeded its limit, and its event failed."""
+    is_long: bool = False
+    """True once `tick` has found that it is a long job, or the member is stopping."""
     must_yield: bool = False
     """True if other streams were returned while it ran. Its stream must then not go ahead of them."""
 
@@ -114,7 +125,7 @@ class MemberSession:
     is_busy: bool = False
     """True while long jobs occupy all slots, and the member returns its other streams."""
     has_unreported_change: bool = False
-    """True if the server does not know of the running jobs yet, or of a change of `is_busy`."""
+    """True if the server does not know of a running job yet, or of a change of `is_busy`."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -183,6 +194,8 @@ class Member:
         """Starts no further job. The reports then give up all streams but those of the running jobs."""
         self.is_stopping = True
         self._set_busy(False)
+        for job in self.jobs:
+            job.is_long = True
 
     @_locked
     def receive(self, event: Delivery, now: float) -> None:
@@ -222,6 +235,9 @@ class Member:
         """Returns a job for the oldest event whose stream has none, if a job may start."""
         if self.is_stopping or len(self.jobs) >= self.concurrency or not (stream := self._oldest_ready()):
             return None
+        # Once its stream has a job, this queue would no longer count, and the session would never restart.
+        if self.is_overloaded(now):
+            return None
         stream.job = Job(self._dequeue(stream), now)
         self.jobs.add(stream.job)
         return stream.job
@@ -247,9 +263,13 @@ class Member:
             self._fail(self._dequeue(stream), Unstarted())
 
     @_locked
-    def return_streams_if_busy(self, now: float) -> None:
-        """Checks whether long jobs occupy all slots. If so, returns the streams that have waited for a slot."""
-        long_count = sum(job.abandoned_at is not None or now - job.started_at >= _LONG_JOB_TIME for job in self.jobs)
+    def tick(self, now: float) -> None:
+        """Finds new long jobs. If long jobs occupy all slots, returns the streams that have waited for a slot."""
+        for job in self.jobs:
+            if not job.is_long and now - job.started_at >= _LONG_JOB_TIME:
+                job.is_long = True
+                self.session.has_unreported_change = True
+        long_count = sum(job.is_long or job.abandoned_at is not None for job in self.jobs)
         may_be_busy = self.session.is_open and self.session.may_return and not self.is_stopping
         self._set_busy(may_be_busy and long_count >= self.concurrency)
         if not self.session.is_busy:
@@ -358,7 +378,7 @@ class Member:
             self.session.has_unreported_change = True
 
     def _is_long(self, job: Job, now: float) -> bool:
-        is_long = self.is_stopping or now - job.started_at >= _LONG_JOB_TIME
+        is_long = job.is_long or now - job.started_at >= _LONG_JOB_TIME
         return is_long and job.abandoned_at is None and self._owns(job.event.session)
 
     def _long_job(self, event: Delivery) -> dict[str, Any]:

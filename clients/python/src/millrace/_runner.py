@@ -30,8 +30,6 @@ from .records import Batch, StreamError, decode_event
 _SUPERVISION_INTERVAL = 0.25
 _QUEUE_BYTES_MAX = 64 << 20
 """While its queued events have this size, the member does not read its session."""
-_MISSED_FAILURES_MAX = 3
-"""After this many failures, a batch that only reports missed records no longer holds up its stream."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -115,7 +113,7 @@ class _Runner:
         while not (member.is_stopping and self._is_idle()):
             await asyncio.sleep(_SUPERVISION_INTERVAL)
             self._cancel_jobs(0 if self._thread.abort.is_set() else self._options.job_time_max)
-            member.return_streams_if_busy(time.monotonic())
+            member.tick(time.monotonic())
             self._dispatch()
             if member.is_stopping:
                 continue
@@ -189,13 +187,12 @@ class _Runner:
                 await self._may_receive.wait()
 
     def _apply(self, event: Event) -> None:
-        content = decode_event(event.name, event.data)
-        if isinstance(content, StreamError):
+        if delivery := Delivery.decode(event.name, event.data, event.size_bytes):
+            self._member.receive(delivery, time.monotonic())
+        elif isinstance(content := decode_event(event.name, event.data), StreamError):
             logger.warning("stream %r cannot be read; retrying: %s", content.stream, content.error)
         elif event.name == "ping" and "member_id" in event.data and not self._has_left:
             self._member.start_session(event.data["member_id"], event.data["session_id"])
-        elif event.name in ("batch", "trimmed"):
-            self._member.receive(Delivery.decode(content, event.data, event.size_bytes), time.monotonic())
 
     def _end_session(self) -> None:
         self._member.end_session()
@@ -224,7 +221,7 @@ class _Runner:
             if batch and batch.missed:
                 message = "%d records of stream %r were trimmed before they were delivered, up to record %d"
                 logger.warning(message, batch.missed, batch.stream, job.event.end - 1)
-            if batch and (batch.records or batch.failures < _MISSED_FAILURES_MAX):
+            if batch := job.event.handler_batch():
                 self._handlers.start(batch, functools.partial(self._end_job, job))
             else:
                 member.end_job(job, None)

@@ -57,7 +57,8 @@ impl Committer {
     /// Has the stream of `event` delivered again from its committed position, after a delay. Other streams continue.
     ///
     /// The default delay starts at 1 second, and doubles with each attempt up to 5 minutes. A `delay` is limited to one
-    /// hour. Operators see the first 256 bytes of `reason`. Does nothing in an unnamed subscription.
+    /// hour. Operators see the first 256 bytes of `reason`. Does nothing in an unnamed subscription, or if this event
+    /// or a later one of its stream is acknowledged already.
     pub fn fail(&self, event: &Event, reason: &str, delay: Option<Duration>) {
         if let Some(receipt) = &event.receipt {
             self.0.member.update(|member| member.fail(receipt, Retry::new(reason, delay)));
@@ -199,9 +200,9 @@ where
     for chunk in chunks {
         let request = member.update(|member| member.request(&chunk));
         match send(request).await {
-            Ok(()) => member.update(|member| member.record_committed(&chunk)),
+            Ok(()) => member.update(|member| member.forget(&chunk)),
             Err(error) if error.code() == ErrorCode::Invalid => {
-                member.update(|member| member.record_invalid(&chunk));
+                member.update(|member| member.forget(&chunk));
                 *invalid = Some(error);
             }
             Err(error) if error.code() == ErrorCode::Unavailable => unavailable = Err(error),

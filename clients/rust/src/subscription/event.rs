@@ -142,11 +142,13 @@ pub(super) struct Receipt {
 pub(super) struct Chain {
     /// The number of the first event that has failed, or `u64::MAX`. It changes only under the member's lock.
     first_failed: AtomicU64,
+    /// The number of the last event that was acknowledged, or 0. It changes under the same lock.
+    last_acked: AtomicU64,
 }
 
 impl Default for Chain {
     fn default() -> Self {
-        Self { first_failed: AtomicU64::new(u64::MAX) }
+        Self { first_failed: AtomicU64::new(u64::MAX), last_acked: AtomicU64::new(0) }
     }
 }
 
@@ -164,5 +166,15 @@ impl Receipt {
     /// Makes this event and the later ones of its chain void.
     pub(super) fn set_failed(&self) {
         self.chain.first_failed.fetch_min(self.number, Ordering::Relaxed);
+    }
+
+    /// Returns true if this event or a later one of its chain was acknowledged.
+    pub(super) fn is_acked(&self) -> bool {
+        self.chain.last_acked.load(Ordering::Relaxed) >= self.number
+    }
+
+    /// Marks this event and the earlier ones of its chain as acknowledged.
+    pub(super) fn set_acked(&self) {
+        self.chain.last_acked.fetch_max(self.number, Ordering::Relaxed);
     }
 }

@@ -95,7 +95,7 @@ where
 }
 
 /// Returns the argument of the handler, or `None` if the event is committed without it.
-fn batch_of(stream: &str, kind: EventKind, receipt: &Receipt) -> Option<Batch> {
+pub(super) fn batch_of(stream: &str, kind: EventKind, receipt: &Receipt) -> Option<Batch> {
     let Receipt { stream_id, delivery, .. } = receipt;
     let batch = |records, missed| Batch {
         stream: stream.to_owned(),
@@ -150,7 +150,7 @@ const MISSED_FAILURES_MAX: u32 = 3;
 
 #[cfg(test)]
 mod tests {
-    use std::future::{pending, ready};
+    use std::future::pending;
 
     use tokio::sync::{Semaphore, mpsc};
 
@@ -163,7 +163,7 @@ mod tests {
 
     /// Returns a member with one queued record in each of these streams.
     fn member_with(stream_ids: &[u64]) -> Arc<SharedMember> {
-        let mut member = joined(Some(Jobs::new(1)));
+        let mut member = joined(Some(Jobs::new(4)));
         for &stream_id in stream_ids {
             deliver(&mut member, batch(stream_id, 0..1));
         }
@@ -203,16 +203,6 @@ mod tests {
         ];
         assert_eq!(reasons, expected);
         assert_eq!(member.update(|member| cursors(member)), ["6:1"]);
-    }
-
-    #[tokio::test]
-    async fn batch_without_records_is_committed_without_the_handler() {
-        let member = member_with(&[]);
-        member.update(|member| deliver(member, batch(1, 5..5)));
-        let handler = |_: Batch| ready(Err::<(), HandlerError>("called".into()));
-        tokio::spawn(handle_jobs(Arc::clone(&member), Arc::new(handler), HOUR));
-        wait_for_finished(&member, 1).await;
-        assert_eq!(member.update(|member| cursors(member)), ["1:5"]);
     }
 
     #[tokio::test]

@@ -76,11 +76,14 @@ impl Jobs {
     }
 
     pub(super) fn can_start(&self) -> bool {
-        !self.ready.is_empty()
+        !self.ready.is_empty() && self.running.len() < self.concurrency as usize
     }
 
-    /// Starts the oldest job whose stream has no running one.
+    /// Starts the oldest job whose stream has no running one, if a slot is free.
     pub(super) fn start(&mut self, now: Instant) -> Option<Job> {
+        if !self.can_start() {
+            return None;
+        }
         let (_, stream_id) = self.ready.pop_first()?;
         let job = self.pop(stream_id)?;
         self.running.insert(
@@ -121,6 +124,10 @@ impl Jobs {
 
     pub(super) fn is_running(&self, stream_id: u64) -> bool {
         self.running.contains_key(&stream_id)
+    }
+
+    pub(super) fn has_running(&self) -> bool {
+        !self.running.is_empty()
     }
 
     pub(super) fn are_all_slots_long(&self) -> bool {

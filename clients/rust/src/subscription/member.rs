@@ -18,7 +18,9 @@ use super::event::{Chain, Event, Receipt};
 use super::jobs::{Job, Jobs};
 use super::pending::{Chunk, Pending, Retry};
 use super::repeats::{HandledSpans, Span};
-use crate::proto::{CommitRequest, Delivery, Heartbeat, MemberReport, SubscribeResponse};
+use crate::proto::{
+    CommitRequest, Delivery, Heartbeat, MemberReport, ReadResponse, SubscribeResponse, subscribe_response,
+};
 
 /// The state of a member over all of its sessions. An unnamed subscription has one without an ID.
 #[derive(Debug, Default)]
@@ -66,7 +68,7 @@ struct SessionProgress {
     may_return: bool,
     /// True while long jobs occupy all handlers, and the member returns its other streams.
     is_busy: bool,
-    /// True if the server does not know of a long job yet, or of a change of `is_busy`.
+    /// True if the server does not know of a running job yet, or of a change of `is_busy`.
     has_unreported_change: bool,
     /// True if the session has failed, or must be replaced.
     is_over: bool,
@@ -109,7 +111,7 @@ impl Member {
             // The ID changes at a restore, after which the same sequence numbers can have other records.
             self.handled = HandledSpans::default();
         }
-        self.session.has_unreported_change = !self.report().long_jobs.is_empty();
+        self.session.has_unreported_change = self.jobs.as_ref().is_some_and(Jobs::has_running);
     }
 
     /// Drops the queued events, and those that the session still delivers. Running jobs continue.
@@ -146,11 +148,12 @@ impl Member {
         if delivery.at_position {
             self.restart_stream(response.stream_id);
         }
-        let is_dropped = response.event.is_none() || self.failed_streams.contains(&response.stream_id);
-        if is_dropped {
+        if self.failed_streams.contains(&response.stream_id) {
             self.session.finished += u64::from(delivery.weight);
             return None;
         }
+        // An event of an unknown kind must be committed too, so it is treated as an empty batch.
+        response.event.get_or_insert_with(|| subscribe_response::Event::Batch(ReadResponse::default()));
         let receipt = self.issue_receipt(&mut response, delivery);
         let Some(jobs) = &mut self.jobs else {
             self.current = Some(receipt.clone());
@@ -173,26 +176,27 @@ impl Member {
     pub(super) fn ack(&mut self, receipt: &Receipt) {
         self.finish_if_current(receipt);
         if !receipt.is_void() {
+            receipt.set_acked();
             self.pending.add_ack(receipt);
             self.is_commit_due |= receipt.delivery.commit_now;
         }
     }
 
-    /// Fails an event, unless it has failed or follows a failed one.
+    /// Fails an event, unless it is acknowledged, has failed, or follows a failed one.
     pub(super) fn fail(&mut self, receipt: &Receipt, retry: Retry) {
         self.finish_if_current(receipt);
-        if receipt.is_void() {
+        if receipt.is_void() || receipt.is_acked() {
             return;
         }
         receipt.set_failed();
-        // If the stream has restarted since, its new events are kept. They skip nothing, and after a seek the server
-        // ignores this failure and would not send them again.
-        if self.chains.get(&receipt.stream_id).is_some_and(|latest| Arc::ptr_eq(latest, &receipt.chain)) {
-            self.failed_streams.insert(receipt.stream_id);
-            self.drop_queue(receipt.stream_id);
-            self.pending.remove_acks_from(receipt);
-            self.pending.remove_failure(receipt.stream_id);
+        // If the stream has restarted at its position, that is already the retry, or a seek has skipped the event.
+        let has_restarted =
+            self.chains.get(&receipt.stream_id).is_none_or(|latest| !Arc::ptr_eq(latest, &receipt.chain));
+        if has_restarted {
+            return;
         }
+        self.failed_streams.insert(receipt.stream_id);
+        self.drop_queue(receipt.stream_id);
         if self.has_same_id(receipt) {
             self.pending.add_failure(receipt, retry);
             self.is_commit_due = true;
@@ -262,7 +266,7 @@ impl Member {
     pub(super) fn is_report_due(&self) -> bool {
         let session = &self.session;
         let has_progressed = session.finished - session.reported >= session.report_after.max(1);
-        !self.id.is_empty() && (has_progressed || session.has_unreported_change)
+        !self.id.is_empty() && !session.is_over && (has_progressed || session.has_unreported_change)
     }
 
     /// Returns a request with only the report, or `None` if the member has no ID.
@@ -292,16 +296,9 @@ impl Member {
         Request { session: self.session.number, message }
     }
 
-    pub(super) fn record_committed(&mut self, chunk: &Chunk) {
+    /// Forgets a chunk that the server has stored, or will never accept.
+    pub(super) fn forget(&mut self, chunk: &Chunk) {
         self.pending.remove(chunk);
-    }
-
-    /// Forgets a chunk that the server will never accept.
-    pub(super) fn record_invalid(&mut self, chunk: &Chunk) {
-        // Only a new session delivers a stream again whose failure the server does not know.
-        if self.pending.remove(chunk) {
-            self.end_session();
-        }
     }
 
     /// Frees the chains of which no event exists any more.

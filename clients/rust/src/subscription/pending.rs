@@ -77,22 +77,12 @@ impl Pending {
         }
     }
 
-    /// Removes the acknowledgements of this event, and of the later ones of its stream and session.
-    pub(super) fn remove_acks_from(&mut self, receipt: &Receipt) {
-        for is_replayed in [false, true] {
-            let key = AckKey { session: receipt.session, stream_id: receipt.stream_id, is_replayed };
-            if self.acks.get(&key).is_some_and(|ack| ack.number >= receipt.number) {
-                self.acks.remove(&key);
-            }
-        }
-    }
-
-    /// Adds a failure, unless its stream has one.
+    /// Adds a failure, which replaces that of its stream.
     pub(super) fn add_failure(&mut self, receipt: &Receipt, retry: Retry) {
         let Receipt { stream_id, number, .. } = *receipt;
         let Retry { reason, delay_ms, is_unstarted } = retry;
         let failure = EventFailure { cursor: copy_cursor(receipt), delay_ms, reason, unstarted: is_unstarted };
-        self.failures.entry(stream_id).or_insert(FailedEvent { stream_id, number, failure });
+        self.failures.insert(stream_id, FailedEvent { stream_id, number, failure });
     }
 
     pub(super) fn remove_failure(&mut self, stream_id: u64) {
@@ -117,20 +107,18 @@ impl Pending {
         chunks
     }
 
-    /// Removes the items of `chunk`, but not those that have replaced them. Returns true if it has removed a failure.
-    pub(super) fn remove(&mut self, chunk: &Chunk) -> bool {
+    /// Removes the items of `chunk`, but not those that have replaced them.
+    pub(super) fn remove(&mut self, chunk: &Chunk) {
         for ack in &chunk.acks {
             if self.acks.get(&ack.key).is_some_and(|current| current.number == ack.number) {
                 self.acks.remove(&ack.key);
             }
         }
-        let failures_count = self.failures.len();
         for failed in &chunk.failures {
             if self.failures.get(&failed.stream_id).is_some_and(|current| current.number == failed.number) {
                 self.failures.remove(&failed.stream_id);
             }
         }
-        self.failures.len() < failures_count
     }
 }
 
@@ -168,54 +156,3 @@ fn copy_cursor(receipt: &Receipt) -> Bytes {
 const ITEMS_MAX: usize = 1000;
 const REASON_BYTES_MAX: usize = 256;
 const DELAY_MS_MAX: u32 = 3_600_000;
-
-#[cfg(test)]
-mod tests {
-    use std::sync::Arc;
-
-    use super::*;
-    use crate::proto::Delivery;
-
-    fn ack(pending: &mut Pending, session: u64, number: u64, end_seq_num: u64) {
-        pending.add_ack(&Receipt {
-            stream_id: 1,
-            end_seq_num,
-            cursor: Bytes::from_static(b"cursor"),
-            delivery: Delivery::default(),
-            span: None,
-            session,
-            number,
-            chain: Arc::default(),
-        });
-    }
-
-    fn numbers(pending: &Pending) -> Vec<u64> {
-        pending.acks.values().map(|ack| ack.number).collect()
-    }
-
-    #[test]
-    fn acknowledgement_stays_until_it_is_committed_or_a_further_one_replaces_it() {
-        let mut pending = Pending::default();
-        ack(&mut pending, 0, 2, 99);
-        ack(&mut pending, 0, 1, 50);
-        assert_eq!(numbers(&pending), [2]);
-        // After a seek, the server ignores the furthest cursor.
-        ack(&mut pending, 0, 3, 9);
-        ack(&mut pending, 0, 4, 19);
-        assert_eq!(numbers(&pending), [2, 4]);
-        let committed = pending.chunks();
-        ack(&mut pending, 0, 5, 99);
-        pending.remove(&committed[0]);
-        assert_eq!(numbers(&pending), [5]);
-        // After a restore, only the lower cursor of the new session is valid.
-        ack(&mut pending, 1, 6, 9);
-        assert_eq!(numbers(&pending), [5, 6]);
-        assert_eq!(pending.chunks().len(), 2);
-    }
-
-    #[test]
-    fn reason_and_delay_are_shortened_to_the_limits_of_the_server() {
-        let retry = Retry::new(&"€".repeat(100), Some(Duration::MAX));
-        assert_eq!(retry, Retry { reason: "€".repeat(85), delay_ms: Some(3_600_000), is_unstarted: false });
-    }
-}
