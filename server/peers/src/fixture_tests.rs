@@ -12,7 +12,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The directory of each recorded protocol, and the CRC-32C of its files without their labels and decoded forms.
-const PROTOCOLS: [(&str, u32); 2] = [("protocol-13", 0x1508_072d), ("protocol-14", 0xf3b2_1c46)];
+const PROTOCOLS: [(&str, u32); 2] = [("protocol-13", 0x1508_072d), ("protocol-14", 0x9448_05e6)];
 const BINARY_FILES: [&str; 3] = ["frames.txt", "control-ops.txt", "maps.txt"];
 const ADVICE: &str = "see \"Changing the peer protocol\" in docs/contributors/formats.md";
 
