@@ -97,6 +97,11 @@ mod tests {
     }
 
     #[test]
+    fn a_fingerprint_is_the_same_in_every_version() {
+        assert_eq!(fingerprint(Some(7), b"\x12\x06\x0a\x01a\x12\x01b", &["x", "yz"]), 0x64de_73cc);
+    }
+
+    #[test]
     fn a_fingerprint_depends_on_timestamps_headers_and_bodies() {
         let mut fingerprints = BTreeSet::new();
         for timestamp in [None, Some(0), Some(1)] {

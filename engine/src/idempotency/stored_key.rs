@@ -13,7 +13,7 @@ use crate::format::codec::{Malformed, Reader, Writer};
 
 /// Identifies a key of one stream among the keys of its group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct KeyHash(u128);
+pub(crate) struct KeyHash(pub(super) u128);
 
 impl KeyHash {
     /// Combines a key with the ID of its stream. No later stream has that ID, so none inherits the key.

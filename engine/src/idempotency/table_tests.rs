@@ -52,7 +52,13 @@ fn expired_keys_are_gone_at_once_and_are_freed_in_slices() {
 }
 
 #[test]
-fn keys_with_the_same_prefix_are_told_apart() {
+fn the_hash_of_a_key_in_a_stream_is_the_same_in_every_version() {
+    let key = IdempotencyKey(0xff_u128.to_le_bytes());
+    assert_eq!(KeyHash::new(StreamId(2), key), KeyHash(0x3c6e_f372_fe94_f82b_e739_80c0_b9db_9095));
+}
+
+#[test]
+fn keys_with_the_same_prefix_are_distinct() {
     let key = |byte| {
         let mut key = IdempotencyKey([0; 16]);
         key.0[0] = byte;

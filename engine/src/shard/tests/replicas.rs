@@ -8,6 +8,8 @@ use replication::control::{Recovery, ReplicaCommand, ReplicaPhase, Settings};
 use replication::membership::MemberId;
 
 use self::nodes::{Nodes, group};
+use super::epochs::with_epoch;
+use super::idempotency_keys::{Outcome, keyed};
 use super::snapshot::with_large_stack;
 use super::tier::tiered;
 use crate::event::{Event, Op, Reply, TierDone};
@@ -51,6 +53,20 @@ fn a_group_moves_to_a_new_node_and_stays_there_after_restarts() {
     assert_eq!((nodes.phase(1), nodes.status(1).tombstones.get(&group())), (None, Some(&INITIAL_MEMBER)));
     assert_eq!(nodes.bodies(), [&b"before"[..], b"after"]);
     assert_eq!((nodes.leader(), nodes.configuration().members.len()), (2, 1));
+}
+
+#[test]
+fn idempotency_keys_and_epochs_move_with_their_group() {
+    let mut nodes = Nodes::new(&config(), 2);
+    let append = |nodes: &mut Nodes, key, epoch| nodes.request(Op::Append(with_epoch(epoch, keyed(key))));
+    assert_eq!(Outcome::from(append(&mut nodes, "k", 5)), Outcome::Stored(0));
+    nodes.move_to(&[2]);
+    nodes.command(1, remove(INITIAL_MEMBER));
+    nodes.restart(2);
+    nodes.run(5000);
+    assert_eq!(Outcome::from(append(&mut nodes, "k", 5)), Outcome::Repeat(0));
+    assert!(matches!(super::rejected(append(&mut nodes, "l", 4)), model::Rejected::EpochMismatch(_)));
+    assert_eq!([1, 2].map(|node| nodes.rig(node).shard.stats().idempotency_keys_count), [0, 1]);
 }
 
 #[test]

@@ -9,6 +9,8 @@ use model::{BasinId, GroupId, Holder, NodeId};
 use tiering::{Chunk, ChunkId};
 
 use super::age::close_segment;
+use super::epochs::with_epoch;
+use super::idempotency_keys::keyed;
 use super::indivisible::{assert_frames, frames_read, mixed_frames, read_locally, stage_frame};
 use crate::event::{Append, Event, Op, PeerMessage, Read, ReadLimits, ReadStart, Reply, ReplyTo, Target};
 use crate::format::catalog;
@@ -205,6 +207,26 @@ fn a_replica_catches_up_with_one_snapshot_while_many_streams_are_written() {
         pair.append_unseen(1200);
         pair.catch_up(1500, Pair::append);
         assert_eq!(pair.snapshots_count(), 1);
+        pair.assert_replicas_match();
+    });
+}
+
+#[test]
+fn a_snapshot_has_the_idempotency_keys_and_the_epochs() {
+    with_large_stack(|| {
+        let mut pair = Pair::new(&config(), 1);
+        pair.append_unseen(50);
+        let target = Target { stream: "keyed".try_into().expect("a valid name"), ..pair.load[0].target.clone() };
+        let mut number = 0;
+        let mut append_keyed = |pair: &mut Pair| {
+            number += 1;
+            let append = with_epoch(number, Append { target: target.clone(), ..keyed(&number.to_string()) });
+            assert!(matches!(pair.leader.request(Op::Append(append)), Reply::Appended(_)));
+        };
+        (0..30).for_each(|_| append_keyed(&mut pair));
+        pair.leader.to_peers.clear();
+        pair.catch_up(5000, append_keyed);
+        assert!(pair.learner.shard.stats().idempotency_keys_count > 30);
         pair.assert_replicas_match();
     });
 }
