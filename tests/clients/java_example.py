@@ -10,7 +10,10 @@ from harness.servers.millrace_process import ROOT
 # A short run needs half the CPU time without the optimising compiler.
 SHORT_RUN = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]
 # scripts/install-test-tools has downloaded the plugins and the dependencies.
-MAVEN_ENVIRONMENT = {"MAVEN_OPTS": " ".join(SHORT_RUN), "MAVEN_ARGS": "--offline --batch-mode"}
+MAVEN_ENVIRONMENT = {
+    "MAVEN_OPTS": " ".join(SHORT_RUN),
+    "MAVEN_ARGS": f"--offline --batch-mode -Dmaven.repo.local={ROOT / 'target/java-orders/repository'}",
+}
 
 
 def copy_sources(folder):
