@@ -4,7 +4,7 @@
     endpoint.faults.throttle(seconds=3)
     loss = endpoint.faults.lose_next(lambda request: request.operation == "PUT")
 
-Amazon describes all three, and expects clients to repeat slow and throttled requests:
+Amazon expects clients to repeat slow and throttled requests:
 https://docs.aws.amazon.com/AmazonS3/latest/userguide/optimizing-performance-design-patterns.html
 """
 
@@ -46,7 +46,7 @@ class Faults:
         self.latency = Latency()
         # The share of all requests that get no response. Half of them take effect.
         self.lost_share = 0.0
-        # The number of requests that were "slow", "throttled" and "lost".
+        # The number of requests that were "slow", "throttled", "lost" and "conflicted".
         self.counts: collections.Counter[str] = collections.Counter()
         self._random = random.Random(seed)
         self._lock = threading.Lock()

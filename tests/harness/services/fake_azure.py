@@ -55,6 +55,7 @@ class AzureRequest(Request):
         # https://learn.microsoft.com/rest/api/storageservices/put-blob
         if self.operation == "PUT" and "x-ms-blob-type" not in self.headers:
             return self.refuse("no blob type", 400, "MissingRequiredHeader")
+        # This page allows only ranges with a start. The response to another range is an assumption.
         # https://learn.microsoft.com/rest/api/storageservices/specifying-the-range-header-for-blob-service-operations
         if self.headers.get("Range", "").startswith("bytes=-"):
             return self.refuse("a range without a start", 400, "InvalidHeaderValue")

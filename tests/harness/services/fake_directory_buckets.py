@@ -8,7 +8,8 @@ those hosts itself, with its own certificate. It opens no connection, and refuse
         server.environment = endpoint.environment | zones.environment
 
 The rules are those of https://docs.aws.amazon.com/AmazonS3/latest/API/API_CreateSession.html and, for listings,
-https://docs.aws.amazon.com/AmazonS3/latest/API/API_ListObjectsV2.html.
+https://docs.aws.amazon.com/AmazonS3/latest/API/API_ListObjectsV2.html. The statuses and codes for a broken rule are
+assumptions.
 """
 
 import contextlib

@@ -7,8 +7,8 @@ import time
 
 from harness.services.fake_s3 import Bucket, Endpoint, Request
 
-# "Maximum rate of writes to the same object name" in https://cloud.google.com/storage/quotas. The emulator is stricter
-# than that page: it counts deletions too, and allows no burst.
+# "Maximum rate of writes to the same object name" in https://cloud.google.com/storage/quotas. The service's error
+# message counts deletions too. The emulator is stricter than that page, because it allows no burst.
 CHANGE_INTERVAL_SECONDS = 1
 
 
@@ -37,8 +37,8 @@ class GoogleRequest(Request):
     PAGE_ENTRIES_MAX = 10
 
     def throttle(self) -> bool:
-        # https://cloud.google.com/storage/docs/xml-api/reference-status
-        return self.fail(429, "TooManyRequests")
+        # This is the response of the real service in https://github.com/delta-io/delta-rs/issues/2451.
+        return self.fail(429, "SlowDown")
 
     def _is_conditional(self) -> bool:
         # Only this header makes a creation conditional: https://cloud.google.com/storage/docs/request-preconditions
@@ -53,7 +53,7 @@ class GoogleRequest(Request):
             return False
         if is_creation:
             return self.throttle()
-        return self.refuse("changed twice within a second", 429, "TooManyRequests")
+        return self.refuse("changed twice within a second", 429, "SlowDown")
 
     def _delete(self, endpoint: GoogleEndpoint) -> bool:
         # Unlike S3, Google reports a missing object: https://cloud.google.com/storage/docs/xml-api/delete-object

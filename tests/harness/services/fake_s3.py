@@ -12,6 +12,7 @@ One `Bucket` can have several endpoints, so that each node of a cluster can see 
 `fake_directory_buckets`, `fake_google` and `fake_azure` derive endpoints with the rules of those services.
 """
 
+import contextlib
 import dataclasses
 import email.utils
 import http.server
@@ -47,6 +48,8 @@ class Bucket:
         self.objects = {}
         # The unfinished multipart uploads by their ID. No listing shows them, and they stay until they are aborted.
         self.uploads = {}
+        # The keys of the conditional PUTs that are in progress, at endpoints with `reports_concurrent_writes`.
+        self.keys_in_progress = set()
         self.lock = threading.Lock()
         # The clock for modification times.
         self.now = time.time
@@ -85,6 +88,11 @@ class Endpoint:
         self.upload_bytes_per_second = None
         # If False, `If-None-Match: *` is ignored and existing objects are overwritten.
         self.enforces_conditions = True
+        # If True, a conditional PUT of a missing object fails with 409 ConditionalRequestConflict while an earlier one
+        # of its key is in progress, which includes a lost one until its client gives up. `faults.counts` counts it as
+        # "conflicted". See If-None-Match in https://docs.aws.amazon.com/AmazonS3/latest/API/API_PutObject.html, which
+        # leaves open which of the two fails.
+        self.reports_concurrent_writes = False
         # The operation and key of every request so far.
         self.requests = []
         # A description of each request that broke a rule of the service, and was refused for that.
@@ -159,14 +167,32 @@ class Request(http.server.BaseHTTPRequestHandler):
         self.key = self.query.get("prefix") or self._key(urllib.parse.unquote(url.path).lstrip("/"))
         self.operation = self._operation()
         endpoint.requests.append((self.operation, self.key))
-        if not (endpoint.intercept(self) or endpoint.faults.apply(self) or self._enforce_rules(endpoint)):
-            self._handlers().get(self.operation, lambda _: self.fail(501, "NotImplemented"))(endpoint)
-        if self.is_response_lost:
-            self.close_connection = True
-            # This returns when the client closes the connection.
-            self.rfile.read()
+        with self._claim_key(endpoint):
+            if not (endpoint.intercept(self) or endpoint.faults.apply(self) or self._enforce_rules(endpoint)):
+                self._handlers().get(self.operation, lambda _: self.fail(501, "NotImplemented"))(endpoint)
+            if self.is_response_lost:
+                self.close_connection = True
+                # This returns when the client closes the connection.
+                self.rfile.read()
 
     do_GET = do_HEAD = do_PUT = do_POST = do_DELETE = _serve
+
+    @contextlib.contextmanager
+    def _claim_key(self, endpoint):
+        """Marks the key of a conditional PUT as in progress. Sets `is_concurrent` if another request has done so."""
+        bucket = endpoint.bucket
+        needs_claim = endpoint.reports_concurrent_writes and self.operation == "PUT" and self._is_conditional()
+        with bucket.lock:
+            self.is_concurrent = needs_claim and self.key in bucket.keys_in_progress
+            has_claim = needs_claim and not self.is_concurrent
+            if has_claim:
+                bucket.keys_in_progress.add(self.key)
+        try:
+            yield
+        finally:
+            if has_claim:
+                with bucket.lock:
+                    bucket.keys_in_progress.remove(self.key)
 
     def _handlers(self):
         return {
@@ -218,9 +244,14 @@ class Request(http.server.BaseHTTPRequestHandler):
         is_conditional = endpoint.enforces_conditions and self._is_conditional()
         with bucket.lock:
             is_conflict = is_conditional and self.key in bucket.objects
-            if not is_conflict:
+            if not is_conflict and not self.is_concurrent:
                 bucket.objects[self.key] = self.body, bucket.now()
-        return self._conflict() if is_conflict else self.respond(200)
+        if is_conflict:
+            return self._conflict()
+        if self.is_concurrent:
+            endpoint.faults.counts["conflicted"] += 1
+            return self.fail(409, "ConditionalRequestConflict")
+        return self.respond(200)
 
     def _get(self, endpoint):
         data, modified = endpoint.bucket.objects.get(self.key, (None, 0))
