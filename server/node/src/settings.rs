@@ -372,7 +372,7 @@ settings! {
     /// Time for which a stream remembers the idempotency key of an append, from 1s to 1d. A repeat within that time is
     /// not stored again. Must be the same on all nodes
     idempotency_window: Period = Period::from_secs(300), "idempotency-window", "MILLRACE_IDEMPOTENCY_WINDOW";
-    /// Memory for the idempotency keys of all replicas on the node, at 64 bytes each: at least 64KiB. At the limit,
+    /// Memory for the idempotency keys of all replicas on the node, at 80 bytes each: at least 64KiB. At the limit,
     /// appends with a new key fail with status 429 until older keys expire. `auto` means 1/32 of --memory-bytes-max
     #[syntax(ZeroAs("auto"))]
     idempotency_bytes_max: ByteSize = ByteSize(0), "idempotency-bytes-max", "MILLRACE_IDEMPOTENCY_BYTES_MAX";

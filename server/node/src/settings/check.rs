@@ -287,7 +287,7 @@ const BUSY_POLL_MAX: Period = Period::from_micros(65_535);
 const TIER_FLUSH_MAX: Period = Period::from_days(30);
 /// Within this time, a leader must have committed the chunks that it uploaded, or have lost its leadership.
 const ORPHAN_AGE_MIN: Period = Period::from_secs(300);
-/// Room for about a thousand idempotency keys.
+/// Room for about 800 idempotency keys.
 const IDEMPOTENCY_BYTES_MIN: ByteSize = ByteSize(64 << 10);
 /// The longest erasure deadline: ten years.
 const ERASURE_DEADLINE_MAX: Period = Period::from_days(3650);
