@@ -17,7 +17,7 @@ PAGE = "guides/grpc-member.md"
 CONSUMER = "balances"
 ACCOUNTS = [f"accounts/{number}" for number in range(24)]
 
-pytestmark = pytest.mark.guide(PAGE)
+pytestmark = pytest.mark.guide("guides/grpc-member.md")
 
 
 class Bank:
