@@ -5,17 +5,23 @@
 //!
 //! ```text
 //! writer      0 id u64 | 8 batch_num u32 | 12 (fingerprint * 64 + unacknowledged) u32       only with `FLAG_WRITER`
+//! epoch       u64                                                                           only with `FLAG_EPOCH`
 //! records     encoded according to the payload kind (`model::stored`)
 //! ```
 
 use std::fmt;
 
 use coordinators::producers::{AbortedPage, AbortedRange, IndexChange, ProducedBatch, ProducerEvent, WrittenMarker};
+use model::Epoch;
 use model::kafka::BatchHeader;
 use model::stored::{PayloadKind, StoredRecords};
 use model::writer::{WRITER_TAG_BYTES, WriterTag};
 
-use crate::format::frame::{FLAG_COMMANDS, FLAG_SPARSE, FLAG_WRITER, FrameHeader, LOST, TIERED};
+use crate::format::frame::{
+    FLAG_COMMANDS, FLAG_EPOCH, FLAG_SPARSE, FLAG_WRITER, FrameHeader, LOST, PREFIX_FLAGS, TIERED,
+};
+
+const EPOCH_BYTES: usize = 8;
 
 /// The parsed prefix of a batch payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,6 +30,8 @@ pub struct BatchPayload {
     pub kind: PayloadKind,
     /// The tag of the writer, if the append was idempotent.
     pub writer: Option<WriterTag>,
+    /// The epoch to which the batch has raised that of its stream.
+    pub epoch: Option<Epoch>,
     /// Offset of the records in the payload, in bytes.
     pub records_offset: usize,
 }
@@ -61,15 +69,43 @@ impl BatchPayload {
     /// [`UnsupportedBatch`] if the batch uses an unknown feature, which the caller would misread.
     pub fn parse(frame: &FrameHeader, payload: &[u8]) -> Result<Self, UnsupportedBatch> {
         let kind = PayloadKind::try_from(frame.payload_kind).map_err(UnsupportedBatch::PayloadKind)?;
-        let unknown = frame.flags & !(FLAG_COMMANDS | FLAG_SPARSE | FLAG_WRITER);
+        let unknown = frame.flags & !(FLAG_COMMANDS | FLAG_SPARSE | PREFIX_FLAGS);
         if unknown != 0 {
             return Err(UnsupportedBatch::Flags(unknown));
         }
-        if frame.flags & FLAG_WRITER == 0 {
-            return Ok(Self { kind, writer: None, records_offset: 0 });
+        let mut prefix = Self { kind, writer: None, epoch: None, records_offset: 0 };
+        if frame.flags & FLAG_WRITER != 0 {
+            prefix.writer = Some(WriterTag::decode(payload).ok_or(UnsupportedBatch::Malformed)?);
+            prefix.records_offset = WRITER_TAG_BYTES;
         }
-        let writer = WriterTag::decode(payload).ok_or(UnsupportedBatch::Malformed)?;
-        Ok(Self { kind, writer: Some(writer), records_offset: WRITER_TAG_BYTES })
+        if frame.flags & FLAG_EPOCH != 0 {
+            let bytes = payload.get(prefix.records_offset..).and_then(<[u8]>::first_chunk::<EPOCH_BYTES>);
+            let epoch = bytes.and_then(|bytes| Epoch::new(u64::from_le_bytes(*bytes)));
+            prefix.epoch = Some(epoch.ok_or(UnsupportedBatch::Malformed)?);
+            prefix.records_offset += EPOCH_BYTES;
+        }
+        Ok(prefix)
+    }
+
+    /// Returns the prefix for a new batch of S2 records.
+    pub(crate) fn new(writer: Option<WriterTag>, epoch: Option<Epoch>) -> Self {
+        let records_offset = writer.map_or(0, |_| WRITER_TAG_BYTES) + epoch.map_or(0, |_| EPOCH_BYTES);
+        Self { kind: PayloadKind::Sequenced, writer, epoch, records_offset }
+    }
+
+    /// Returns the flags that declare the fields of this prefix.
+    pub(crate) fn flags(&self) -> u16 {
+        self.writer.map_or(0, |_| FLAG_WRITER) | self.epoch.map_or(0, |_| FLAG_EPOCH)
+    }
+
+    /// Writes the prefix to the start of a payload.
+    pub(crate) fn write_to(&self, payload: &mut [u8]) {
+        if let Some(tag) = self.writer {
+            payload[..WRITER_TAG_BYTES].copy_from_slice(&tag.encode());
+        }
+        if let Some(epoch) = self.epoch {
+            payload[self.records_offset - EPOCH_BYTES..self.records_offset].copy_from_slice(&epoch.get().to_le_bytes());
+        }
     }
 }
 

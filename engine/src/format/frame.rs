@@ -70,6 +70,10 @@ pub const FLAG_COMMANDS: u16 = 1;
 pub const FLAG_SPARSE: u16 = 2;
 /// The tag of an idempotent writer precedes the records in the payload.
 pub const FLAG_WRITER: u16 = 4;
+/// The batch has raised its stream's epoch, which precedes the records in the payload. Only a restore reads it.
+pub const FLAG_EPOCH: u16 = 8;
+/// The flags of the fields that precede the records.
+pub const PREFIX_FLAGS: u16 = FLAG_WRITER | FLAG_EPOCH;
 /// In a [`FrameKind::Relocated`] frame: the copy starts a relocation, and abandons any unfinished one of its group.
 pub const FLAG_FIRST_COPY: u16 = 1;
 /// In a [`FrameKind::Relocated`] frame: the copy completes its relocation, whose copies now replace their originals.
@@ -90,7 +94,7 @@ pub struct FrameHeader {
     pub kind: FrameKind,
     /// The encoding of a batch's records (`model::stored::PayloadKind`), or [`LOST`] or [`TIERED`].
     pub payload_kind: u8,
-    /// A combination of [`FLAG_COMMANDS`], [`FLAG_SPARSE`] and [`FLAG_WRITER`], or the flags of a relocated entry.
+    /// A combination of [`FLAG_COMMANDS`], [`FLAG_SPARSE`] and [`PREFIX_FLAGS`], or the flags of a relocated entry.
     pub flags: u16,
     /// Size of the payload in bytes.
     pub payload_bytes: u32,

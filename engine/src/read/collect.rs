@@ -17,7 +17,7 @@ use smallvec::SmallVec;
 
 use crate::event::{ReadBatch, ReadLimits, WholeFrames};
 use crate::format::batch::{BatchPayload, UnsupportedBatch};
-use crate::format::frame::{FLAG_SPARSE, FLAG_WRITER, FrameHeader};
+use crate::format::frame::{FLAG_SPARSE, FrameHeader, PREFIX_FLAGS};
 use crate::read::raw_frames::without_records_below;
 use crate::stream::index::ENTRY_GAP_S_MAX;
 
@@ -233,7 +233,7 @@ impl Collector {
             }
             if records_offset > 0 {
                 let records = payload.slice(records_offset..);
-                return Ok(self.offer_whole(&without_writer(frame, &records), &records));
+                return Ok(self.offer_whole(&without_prefix(frame, &records), &records));
             }
             return Ok(self.offer_whole(frame, payload));
         }
@@ -462,10 +462,10 @@ impl Collector {
     }
 }
 
-/// Returns the header of a frame that has only `records`. No reader sees the tag of a writer.
-fn without_writer(frame: &FrameHeader, records: &[u8]) -> FrameHeader {
+/// Returns the header of a frame that has only `records`. No reader sees the tag of a writer, or an epoch.
+fn without_prefix(frame: &FrameHeader, records: &[u8]) -> FrameHeader {
     let payload_bytes = u32::try_from(records.len()).expect("a frame is a few MiB");
-    FrameHeader { flags: frame.flags & !FLAG_WRITER, payload_bytes, payload_crc: crc32c::crc32c(records), ..*frame }
+    FrameHeader { flags: frame.flags & !PREFIX_FLAGS, payload_bytes, payload_crc: crc32c::crc32c(records), ..*frame }
 }
 
 /// A reply has room for this many bytes of whole frames, and for [`FRAMES_PER_BATCH`] frames, in place of each batch.

@@ -10,7 +10,7 @@ use table::{FileId, FileOffset, Key, Row};
 
 use crate::event::ReadBatch;
 use crate::format::batch::{BatchPayload, records_count};
-use crate::format::frame::{FLAG_WRITER, FRAME_HEADER_BYTES, FrameHeader, FrameKind};
+use crate::format::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind, PREFIX_FLAGS};
 use crate::log::{Geometry, Lsn};
 use crate::read::frame_iter::{FrameIter, FrameStep};
 use crate::stream::index::IndexEntry;
@@ -107,7 +107,7 @@ pub(crate) fn without_records_below(
         return None;
     }
     let mut rest = FrameHeader {
-        flags: frame.flags & !FLAG_WRITER,
+        flags: frame.flags & !PREFIX_FLAGS,
         first_seq_num: seq_num,
         numbers_count: u32::try_from(frame.end_seq_num() - seq_num).ok()?,
         ..*frame

@@ -5,7 +5,7 @@ use model::config::{Cipher, ResolvedStreamConfig, TimestampingMode};
 use model::limits::BATCH_RECORDS_MAX;
 use model::planted_bugs::planted;
 use model::writer::WriterTag;
-use model::{Batch, Command, FencingToken, Position, Rejected};
+use model::{Batch, Command, Epoch, FencingToken, Position, Rejected};
 
 use crate::stream::pending::StreamView;
 
@@ -29,6 +29,8 @@ pub struct AdmittedBatch {
     pub commands: Vec<(u64, Command)>,
     /// The tag to store with the batch. The caller sets it if the append is idempotent.
     pub writer: Option<WriterTag>,
+    /// The epoch to store with the batch. The caller sets it if the batch raises that of the stream.
+    pub new_epoch: Option<Epoch>,
 }
 
 /// Admits `batch` at `now_ms`. Checks the fencing token first, then the sequence number, then the timestamps.
@@ -69,6 +71,7 @@ pub fn admit(
         end: Position { seq_num: end, timestamp: last_timestamp },
         commands: commands(batch, next),
         writer: None,
+        new_epoch: None,
     })
 }
 

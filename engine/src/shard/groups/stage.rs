@@ -15,8 +15,9 @@ use model::{Batch, FencingToken, Position};
 use replication::{EntryHeader, Output, Persist, Replica};
 
 use crate::event::{BasinInfo, Now, Produce, Provision, Reply, ReplyTo, TokenChange};
+use crate::format::batch::BatchPayload;
 use crate::format::entry::{EntryPayload, encode_hard_state};
-use crate::format::frame::{FLAG_COMMANDS, FLAG_WRITER, FrameHeader, FrameKind};
+use crate::format::frame::{FLAG_COMMANDS, FrameHeader, FrameKind};
 use crate::log::Lsn;
 use crate::log::extent::StagedFrame;
 use crate::metadata::Basin;
@@ -155,10 +156,11 @@ impl Step<'_> {
         to: BatchReply,
         arrived_us: u64,
     ) {
+        let prefix = BatchPayload::new(admitted.writer, admitted.new_epoch);
         let commands_flag = if admitted.commands.is_empty() { 0 } else { FLAG_COMMANDS };
         let header = FrameHeader {
             payload_kind: PayloadKind::Sequenced as u8,
-            flags: commands_flag | admitted.writer.map_or(0, |_| FLAG_WRITER),
+            flags: commands_flag | prefix.flags(),
             stream,
             first_seq_num: admitted.first.seq_num,
             first_timestamp: admitted.first.timestamp,
@@ -168,7 +170,7 @@ impl Step<'_> {
             arrived_s: now_s(self.now),
             ..FrameHeader::new(FrameKind::Batch, self.groups[slot].id)
         };
-        let frame = self.log.put_batch(header, admitted.writer, batch);
+        let frame = self.log.put_batch(header, prefix, batch);
         let op = BatchOp { commands: admitted.commands, writer: admitted.writer, ..staged_batch_op(&frame) };
         let times = StagingTimes { arrived_us, admitted_us: self.now.mono_us };
         self.stage_batch_frame(slot, &frame, op, to, times);

@@ -5,7 +5,7 @@ use model::Position;
 use model::stored::StoredRecords;
 
 use crate::format::batch::{BatchPayload, producer_event};
-use crate::format::frame::{FLAG_COMMANDS, FLAG_SPARSE, FLAG_WRITER, FrameHeader, FrameKind};
+use crate::format::frame::{FLAG_COMMANDS, FLAG_SPARSE, FrameHeader, FrameKind, PREFIX_FLAGS};
 use crate::shard::log::stage::{BatchReply, StagedOp, StagingTimes};
 use crate::stream::op::{BatchOp, ControlOp};
 
@@ -25,9 +25,9 @@ pub(crate) fn decode_op(frame: &FrameHeader, payload: &[u8], offset: usize) -> O
 /// Decodes a batch frame. Returns `None` if the header and payload are inconsistent, or if the frame uses a feature of
 /// a newer version.
 pub(crate) fn batch_op(frame: &FrameHeader, payload: &[u8], offset: usize) -> Option<BatchOp> {
-    let has_writer = frame.flags & FLAG_WRITER != 0;
-    let prefix = if has_writer { Some(BatchPayload::parse(frame, payload).ok()?) } else { None };
-    let is_plain = FrameHeader { flags: frame.flags & !FLAG_WRITER, ..*frame }.is_plain();
+    let has_prefix = frame.flags & PREFIX_FLAGS != 0;
+    let prefix = if has_prefix { Some(BatchPayload::parse(frame, payload).ok()?) } else { None };
+    let is_plain = FrameHeader { flags: frame.flags & !PREFIX_FLAGS, ..*frame }.is_plain();
     let is_known = is_plain || frame.is_indivisible() || frame.is_tiered() || frame.is_gap();
     let end_seq_num = frame.first_seq_num.checked_add(frame.numbers_count.into()).filter(|_| is_known)?;
     let mut commands = Vec::new();

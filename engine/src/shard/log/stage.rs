@@ -7,12 +7,12 @@ use bytes::Bytes;
 use model::kafka::KafkaBatch;
 use model::limits::BATCH_RECORDS_MAX;
 use model::record::Command;
-use model::writer::{WRITER_TAG_BYTES, WriterTag};
 use model::{Batch, stored};
 use replication::Descriptor;
 use smallvec::SmallVec;
 
 use crate::event::{AppendTimes, Effect, Effects, Now, Reply, ReplyTo};
+use crate::format::batch::BatchPayload;
 use crate::format::frame::FrameHeader;
 use crate::log::Lsn;
 use crate::log::extent::StagedFrame;
@@ -331,14 +331,12 @@ impl Log {
     }
 
     /// Encodes a batch into the open extent, after its writer's tag, with the timestamps in [`Self::timestamps_mut`].
-    pub(crate) fn put_batch(&mut self, header: FrameHeader, tag: Option<WriterTag>, batch: &Batch) -> StagedFrame {
+    pub(crate) fn put_batch(&mut self, header: FrameHeader, prefix: BatchPayload, batch: &Batch) -> StagedFrame {
         let first_seq_num = header.first_seq_num;
         let timestamps = &self.timestamps;
-        let offset = if tag.is_some() { WRITER_TAG_BYTES } else { 0 };
+        let offset = prefix.records_offset;
         self.writer.open().put(header, offset + batch.stored_bytes_max(), |buffer| {
-            if let Some(tag) = tag {
-                buffer[..offset].copy_from_slice(&tag.encode());
-            }
+            prefix.write_to(buffer);
             offset + stored::put_batch(&mut buffer[offset..], batch, first_seq_num, timestamps)
         })
     }

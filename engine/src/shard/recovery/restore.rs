@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use model::lineage::{RESTORE_TERM_STEP, restores_between};
 use model::planted_bugs::planted;
-use model::{BasinInfo, FeatureLevel, GroupId, Position, StreamId, StreamName};
+use model::{BasinInfo, Feature, FeatureLevel, GroupId, Position, StreamId, StreamName};
 use replication::HardState;
 use table::{FileId, FileOffset, Manifest, ManifestEdit, Row, TableBuilder, TableId};
 use tiering::{Chunk, ChunkId};
@@ -240,6 +240,9 @@ pub fn restore(
                 adopt(id, &mut stream, candidates, &losses);
             with_duplicates.extend(duplicates.iter().map(|place| SegmentNo(place.file.0)));
             recent.restore_skips(&mut stream, &kept);
+            if config.feature_level.enables(Feature::Epochs) {
+                recent.restore_epoch(&mut stream, catalog_tail, &kept);
+            }
             stream.lost.truncate(stream.tail.seq_num);
             // The new log has no copies of replaced records, and may assign their sequence numbers again.
             stream.replaced_end = 0;

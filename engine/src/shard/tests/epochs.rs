@@ -138,6 +138,20 @@ fn an_epoch_survives_a_trim_a_restart_and_every_restore() {
 }
 
 #[test]
+fn a_restore_keeps_the_epoch_of_records_that_are_newer_than_the_catalog() {
+    let mut rig = rig();
+    let [old, new] = [[3, 3], [5, 7]].map(|epochs| {
+        assert!(epochs.into_iter().all(|value| append(&mut rig, at(value)).is_ok()));
+        rig.fill_segment();
+        rig.advance_time(60_000);
+        rig.disk.clone()
+    });
+    let mut rig = writers::restored_rig(&old, &new);
+    assert_eq!(row_of(&rig, "s").epoch(), Some(epoch(7)));
+    assert_eq!(rig.read_all("s", 0).len(), 4);
+}
+
+#[test]
 fn the_restore_of_one_stream_sets_its_epoch() {
     let mut rig = Rig::new();
     let mut restore =

@@ -178,7 +178,7 @@ fn two_uploads() -> [MemoryDisk; 2] {
     })
 }
 
-fn restored_rig(catalogs: &MemoryDisk, chunks: &MemoryDisk) -> Rig {
+pub(super) fn restored_rig(catalogs: &MemoryDisk, chunks: &MemoryDisk) -> Rig {
     let source = MemoryDisk { catalogs: catalogs.catalogs.clone(), ..chunks.clone() };
     Rig::recover_with(tiered(), restored(&source, 0).0).expect("the restored log recovers").0
 }

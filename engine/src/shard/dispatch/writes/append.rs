@@ -114,7 +114,7 @@ impl Dispatcher {
                 match_seq_num.map_or(apply_point, |_| ApplyPoint::Immediate)),
             )
         })?;
-        let admitted = AdmittedBatch { writer: writer.map(|writer| writer.tag), ..admitted };
+        let admitted = AdmittedBatch { writer: writer.map(|writer| writer.tag), new_epoch, ..admitted };
         if needs_expiry {
             step.stage_lease_expiry(stream_ref);
         }

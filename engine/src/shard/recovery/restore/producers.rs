@@ -3,29 +3,30 @@
 //! A stream's row holds that state as of the row's tail, but the restored records may end before or after it. Batches
 //! that were not restored are removed from the state, or their retries would be acknowledged without being stored.
 //! Batches that are newer than the row are added from the headers in the chunks, or their retries would be duplicated.
-//! The same applies to markers, or aborted records would be visible. A stream's skipped ranges are corrected likewise.
+//! The same applies to markers, or aborted records would be visible. A stream's skipped ranges and its epoch are
+//! corrected likewise.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use coordinators::producers::{ProducerEvent, Producers, WrittenMarker};
-use model::StreamId;
 use model::kafka::BatchHeader;
+use model::{Epoch, StreamId};
 use table::{FileOffset, Row};
 use tiering::inventory::{InventoryStore, TieredGroup};
 use tiering::{Chunk, ChunkId, TierError};
 
-use crate::format::batch::producer_event;
+use crate::format::batch::{BatchPayload, producer_event};
 use crate::format::catalog;
 use crate::format::codec::{Reader, Writer};
-use crate::format::frame::{FRAME_HEADER_BYTES, FrameHeader};
+use crate::format::frame::{FLAG_EPOCH, FRAME_HEADER_BYTES, FrameHeader};
 use crate::shard::checkpoint::page::SnapshotPage;
 use crate::stream::skipped::SkipTime;
 use crate::stream::state::Stream;
 
 /// Reads the chunks with records that are newer than their streams' rows, and keeps the batch headers of Kafka
-/// partitions and of streams with gaps in `group` for the restore. A corrupt chunk is skipped, because its records
-/// cannot be restored either.
+/// partitions, and of streams with gaps or a new epoch, in `group` for the restore. A corrupt chunk is skipped, because
+/// its records cannot be restored either.
 ///
 /// # Errors
 ///
@@ -43,8 +44,11 @@ pub(crate) async fn load_recent_batches_with(
     let (mut tails, unbound_tails) = stream_tails(group);
     // A topic may have adopted a stream since its row was written. The heads of the other streams would waste memory.
     visit_recent_spans(group, &unbound_tails, &read_frames, |_, stream, span| {
-        let is_gap = |head: &[u8]| FrameHeader::decode(head).is_ok_and(|frame| frame.is_gap());
-        if batch_heads(span).any(|(head, event)| is_gap(head) || event.is_some_and(|event| event.is_transactional())) {
+        let changes_row =
+            |head: &[u8]| FrameHeader::decode(head).is_ok_and(|it| it.is_gap() || it.flags & FLAG_EPOCH != 0);
+        if batch_heads(span)
+            .any(|(head, event)| changes_row(head) || event.is_some_and(|event| event.is_transactional()))
+        {
             tails.insert(stream, unbound_tails[&stream]);
         }
     })
@@ -97,6 +101,7 @@ pub(super) struct RecentBatches(BTreeMap<StreamId, Vec<RecentBatch>>);
 struct RecentBatch {
     frame: FrameHeader,
     event: Option<ProducerEvent>,
+    new_epoch: Option<Epoch>,
     /// The location that represents the batch's chunk in the restored log.
     location: FileOffset,
 }
@@ -109,7 +114,8 @@ impl RecentBatches {
             while let Ok(head) = reader.bytes() {
                 let Ok(frame) = FrameHeader::decode(head) else { continue };
                 let event = producer_event(&frame, &head[FRAME_HEADER_BYTES..]);
-                let recent = RecentBatch { frame, event, location: location_of(*chunk) };
+                let new_epoch = BatchPayload::parse(&frame, &head[FRAME_HEADER_BYTES..]).ok().and_then(|it| it.epoch);
+                let recent = RecentBatch { frame, event, new_epoch, location: location_of(*chunk) };
                 batches.entry(frame.stream).or_default().push(recent);
             }
         }
@@ -138,6 +144,16 @@ impl RecentBatches {
         stream.skipped.truncate(stream.tail.seq_num);
     }
 
+    /// Gives `stream` the epoch of the last raise in its restored `rows`, if that is newer than its catalog.
+    pub(super) fn restore_epoch(&self, stream: &mut Stream, catalog_tail: u64, rows: &[Row]) {
+        let raises = self.0.get(&stream.id).into_iter().flatten().filter(|it| it.new_epoch.is_some());
+        let restored =
+            raises.filter(|it| it.frame.first_seq_num >= catalog_tail && is_adopted(rows, &it.frame, it.location));
+        if let Some(last) = restored.max_by_key(|it| it.frame.first_seq_num) {
+            stream.set_epoch(last.new_epoch);
+        }
+    }
+
     /// Makes the producer state of `stream` match its restored `rows`. `original` holds the trim point and the tail
     /// that the stream had in its catalog.
     pub(super) fn rebuild(&mut self, stream: &mut Stream, original: (u64, u64), rows: &[Row]) {
@@ -147,7 +163,7 @@ impl RecentBatches {
         }
         let mut batches = self.0.remove(&stream.id).unwrap_or_default();
         batches.sort_by_key(|recent| recent.frame.first_seq_num);
-        for RecentBatch { frame, mut event, location } in batches {
+        for RecentBatch { frame, mut event, location, .. } in batches {
             if !is_adopted(rows, &frame, location) {
                 continue;
             }
@@ -200,7 +216,7 @@ fn stream_tails(group: &TieredGroup) -> (Tails, Tails) {
 }
 
 /// Returns the head and the event of each intact frame. The head is the frame's header, and the part of its payload
-/// that changes the producer state.
+/// that changes the producer state or the epoch.
 fn batch_heads(mut frames: &[u8]) -> impl Iterator<Item = (&[u8], Option<ProducerEvent>)> {
     let next_frame = move || {
         let header = FrameHeader::decode(frames).ok()?;
@@ -212,7 +228,10 @@ fn batch_heads(mut frames: &[u8]) -> impl Iterator<Item = (&[u8], Option<Produce
         let kept_bytes = match event {
             Some(ProducerEvent::Batch(_)) => BatchHeader::BYTES,
             Some(ProducerEvent::Marker(_)) => payload.len(),
-            None => 0,
+            None => BatchPayload::parse(&header, payload)
+                .ok()
+                .filter(|it| it.epoch.is_some())
+                .map_or(0, |it| it.records_offset),
         };
         (crc32c::crc32c(payload) == header.payload_crc).then(|| (&frame[..FRAME_HEADER_BYTES + kept_bytes], event))
     })
