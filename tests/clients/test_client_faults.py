@@ -329,6 +329,8 @@ def test_go_unit_tests_and_examples(server, options):
     command = ["go", "test", "-v", "-count=1", "-vet=off", *options, "./..."]
     output = run(*command, cwd=ROOT / "clients/go", environment=environment)
     assert "--- PASS: ExampleProducer" in output
+    # It is skipped without the file of the traces, which the published module lacks.
+    assert "--- PASS: TestMemberTraces (" in output
 
 
 def test_first_example_of_the_go_readme_works_on_a_new_server(server, tmp_path):
