@@ -22,6 +22,8 @@ Results:
   named          the time until `millrace cluster status --json` has the right `latency.node` and `latency.cause`. It is
                  polled twice a second for up to 30 s. With a fault on all nodes, it must name no single node
   leader moves   the new Raft terms of all groups after the first minute, or after the first fifth of a shorter part
+  found slow     the times that a node has judged itself slow in the same period. Without any, the moves are elections
+                 and the returns that follow them
   CPU            the time of all nodes for each append, in the same period
 
 The last sentence of the status about latency follows the table.
@@ -58,6 +60,7 @@ HEADINGS = [
     "Under 2 %",
     "Named",
     "Leader moves",
+    "Found slow",
     "CPU per append",
 ]
 
@@ -92,6 +95,7 @@ class Observations:
 
     naming_seconds: float | None
     leader_moves_count: int
+    verdicts_count: int
     cpu_us_per_append: float
     sentence: str
 
@@ -181,6 +185,7 @@ class Observer:
         named_at = self.await_name(min(naming_until, start + settling_seconds))
         sleep_until(start + settling_seconds)
         terms_before = self.terms(self.status())
+        verdicts_before = self.verdicts_count()
         settled_at, cpu_seconds_before = time.monotonic(), self.cpu_seconds()
         named_at = named_at or self.await_name(naming_until)
         sleep_until(start + seconds)
@@ -191,6 +196,7 @@ class Observer:
         return Observations(
             naming_seconds=named_at and named_at - start,
             leader_moves_count=sum(terms[group] - terms_before[group] for group in terms.keys() & terms_before),
+            verdicts_count=self.verdicts_count() - verdicts_before,
             cpu_us_per_append=1e6 * cpu_seconds / appends_count,
             sentence=(status.get("latency") or status)["summary"],
         )
@@ -212,6 +218,9 @@ class Observer:
         assert result.stdout, result.stderr
         return json.loads(result.stdout)
 
+    def verdicts_count(self) -> int:
+        return sum(node.log().count("this node is slow") for node in self.cluster.nodes)
+
     def cpu_seconds(self) -> float:
         return sum(node.cpu_seconds() for node in self.cluster.nodes)
 
@@ -232,4 +241,5 @@ def describe(part: Part, timeline: Timeline, observations: Observations) -> Iter
     for seconds in (timeline.recovery_seconds(), observations.naming_seconds):
         yield "" if not part.cause else "never" if seconds is None else f"{seconds:.1f} s"
     yield str(observations.leader_moves_count)
+    yield str(observations.verdicts_count)
     yield common.quantity(observations.cpu_us_per_append, "µs")
