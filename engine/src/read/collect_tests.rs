@@ -8,7 +8,7 @@ use model::writer::WriterTag;
 use model::{GroupId, StreamId, stored};
 
 use super::*;
-use crate::format::frame::FrameKind;
+use crate::format::frame::{FLAG_WRITER, FrameKind};
 
 fn frame(first: u64, count: u64, body_bytes: usize) -> (FrameHeader, Bytes) {
     frame_at(first, count, body_bytes, |seq_num| 100 + 10 * seq_num)
