@@ -163,11 +163,12 @@ impl Cluster {
         if let Some(held) = &mut client.held {
             // The request may take effect even if its reply is lost.
             let guaranteed_until_us = match &request {
-                LeaseRequest::Release { .. } => 0,
+                LeaseRequest::Release { .. } | LeaseRequest::Abandon { .. } => 0,
                 LeaseRequest::Renew { duration: Some(duration), .. } => self.now_us + duration_us(*duration),
-                LeaseRequest::Renew { duration: None, .. } | LeaseRequest::Acquire { .. } | LeaseRequest::Inspect => {
-                    held.until_us
-                }
+                LeaseRequest::Renew { duration: None, .. }
+                | LeaseRequest::Acquire { .. }
+                | LeaseRequest::Attempt { .. }
+                | LeaseRequest::Inspect => held.until_us,
             };
             held.until_us = held.until_us.min(guaranteed_until_us);
         }

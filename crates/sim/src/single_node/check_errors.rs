@@ -85,6 +85,7 @@ impl SingleNodeSim {
             | Unavailable::Halted(_)
             | Unavailable::Rewinding
             | Unavailable::EarlyBatch
+            | Unavailable::TooManyKeys
             | Unavailable::TooManyChanges { .. }
             | Unavailable::TierTimeout
             | Unavailable::NotLeader
@@ -123,6 +124,9 @@ impl SingleNodeSim {
             | Rejected::GrantRemoved
             | Rejected::OutcomeUnknown
             | Rejected::WriterConflict(_)
+            | Rejected::IdempotencyKeyConflict
+            | Rejected::EpochMismatch(_)
+            | Rejected::EpochRaiseDenied
             | Rejected::TooManyStreams
             | Rejected::LastAdministrator(_)
             | Rejected::Kafka(_) => false,
