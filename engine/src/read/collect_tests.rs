@@ -178,7 +178,7 @@ fn the_writer_is_skipped_and_unsupported_frames_are_rejected() {
     let unknown = |header| offer(header, records.to_vec()).expect_err("an unsupported frame is rejected");
     let kind = unknown(FrameHeader { payload_kind: 3, ..plain });
     assert_eq!(kind, UnreadableFrame::Unsupported(UnsupportedBatch::PayloadKind(3)));
-    assert_eq!(unknown(FrameHeader { flags: 8, ..plain }), UnreadableFrame::Unsupported(UnsupportedBatch::Flags(8)));
+    assert_eq!(unknown(FrameHeader { flags: 16, ..plain }), UnreadableFrame::Unsupported(UnsupportedBatch::Flags(16)));
 }
 
 #[test]
