@@ -285,7 +285,6 @@ def test_append_to_a_deleted_stream_has_no_effect(program, basin, stream, mode):
         assert writer.lines[1][:2] == ["error", "no_effect"] and writer.lines[1][2].startswith("stream_")
 
 
-@grpc_clients
 @pytest.mark.rule("Leases")
 def test_lease_is_renewed_until_another_process_fences_the_stream(program, basin):
     def is_renewed_and_then_lost():
@@ -305,7 +304,6 @@ def test_lease_is_renewed_until_another_process_fences_the_stream(program, basin
     wait_until(is_renewed_and_then_lost, "a renewal")
 
 
-@grpc_clients
 @pytest.mark.rule("Leases")
 @pytest.mark.standalone
 def test_lease_outlasts_a_silent_connection(program, basin):

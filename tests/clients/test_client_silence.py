@@ -7,6 +7,7 @@ No test limits a pause. The reason that a client logs shows that it has not wait
 import contextlib
 import itertools
 import json
+import re
 import signal
 import threading
 import time
@@ -109,6 +110,60 @@ def test_other_calls_leave_an_unreachable_node_before_their_timeouts(stack, prog
         return language not in GRPC_LANGUAGES or SILENT in "".join(client.log)
 
     assert any(leaves_early() for _ in range(5))
+
+
+@http_clients
+@pytest.mark.standalone
+@pytest.mark.rule("Silent nodes")
+@pytest.mark.parametrize(
+    ("command", "method", "expected"),
+    [("seek c earliest", "SeekConsumer", "ok 1"), ("delete s", "DeleteStream", "failed unknown timeout")],
+)
+def test_change_ends_when_its_node_freezes_after_the_probe(stack, program, account, command, method, expected):
+    """Without the failure detector, this seek would wait for an hour, and the deletion for 30 s."""
+    end = threading.Event()
+
+    def freeze(*_):
+        stack.enter_context(relay.stalled())
+        end.wait(90)
+        return []
+
+    def leaves_frozen_node():
+        """A stall of the machine can make the client leave the node before the change."""
+        nonlocal relay
+        basin = account.create_basin()
+        basin.create_stream(name="s").append("record")
+        create_consumer(basin, "c")
+        proxy = stack.enter_context(ScriptedHttpProxy(basin.target, **{method: [freeze]}))
+        relay = stack.enter_context(Relay(proxy.target))
+        client = stack.enter_context(Manager(program, endpoints([relay, basin]), basin, *IMPATIENT))
+        result = client.run(command)
+        assert client.finish() == 0
+        has_timed_out = re.search(rf"{NO_KEEPALIVE} (3\d\.\d s|3\d{{4}} ms)", "".join(client.log))
+        return proxy.calls_of(method) and result == expected and not has_timed_out
+
+    relay = None
+    stack.callback(end.set)
+    assert any(leaves_frozen_node() for _ in range(3))
+
+
+@http_clients
+@pytest.mark.standalone
+@pytest.mark.rule("Silent nodes")
+def test_unnamed_subscription_leaves_a_silent_node_before_its_first_event(stack, program, account):
+    end = threading.Event()
+    stack.callback(end.set)
+
+    def send_only_headers(_, forward):
+        next(forward())
+        yield b":\n\n"
+        end.wait(90)
+
+    stream = account.create_basin().create_stream()
+    proxy = stack.enter_context(ScriptedHttpProxy(stream.target, Subscribe=itertools.repeat(send_only_headers)))
+    client = start(stack, program, "subscribe", [proxy, stream], stream, *IMPATIENT)
+    wait_for_body(client, "ready")
+    assert client.finish() == 0 and re.search(rf"{NO_KEEPALIVE} (0\.6 s|600 ms)", "".join(client.log))
 
 
 @pytest.mark.full
