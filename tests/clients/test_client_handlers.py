@@ -381,8 +381,9 @@ def test_member_restarts_its_window_when_its_handler_becomes_slow(language, star
         wait_for_count(member, "record", 5000)
         [before] = members_of(basin)
         sessions_count = len(proxy.calls_of("Subscribe"))
+        # After a second, the member would be busy, and would return its queue before that has waited for long.
         for stream in streams:
-            stream.append("sleep:1000")
+            stream.append("sleep:700")
         wait_until(lambda: len(proxy.calls_of("Subscribe")) > sessions_count, "a new session", 90)
         wait_for_count(member, "start", len(lines_of(member, "start")) + 3)
         assert [each["id"] for each in members_of(basin)] == [before["id"]]
