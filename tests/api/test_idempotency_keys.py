@@ -55,7 +55,7 @@ def test_a_repeat_returns_the_original_positions_before_conditions_are_checked(s
     assert "is_repeat" not in first
     assert stream.fence("another writer").status == 200
     repeat = stream.append("a", "b", idempotency_key="k", match_seq_num=0, fencing_token="").json()
-    assert repeat == first | {"is_repeat": True, "tail": stream.tail()}
+    assert repeat == first | {"is_repeat": True}
     assert stream.tail()["seq_num"] == 3
 
 

@@ -40,8 +40,7 @@ def test_keys_and_epochs_survive_a_crash_and_a_clean_stop_in_every_storage_class
             basin = RetryingBasin(server.start().target, basin.name)
             for name in CLASSES:
                 repeats = [write(basin.stream(name), earlier) for earlier in range(2, epoch + 1)]
-                tail = acks[name][-1]["tail"]
-                assert repeats == [ack | {"is_repeat": True, "tail": tail} for ack in acks[name]], name
+                assert repeats == [ack | {"is_repeat": True} for ack in acks[name]], name
                 assert basin.stream(name).append("b", epoch=epoch - 1).json()["epoch"] == epoch, name
 
         assert all(basin.stream(name).send("POST", "/epoch/clear", {"epoch": 4}).status == 204 for name in CLASSES)
