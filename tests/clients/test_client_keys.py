@@ -120,7 +120,8 @@ def test_safe_retry_has_the_epoch(start, scripted, stream, verb):
 @pytest.mark.rule("Feature check")
 def test_only_the_first_keys_check_the_feature_level(start, scripted):
     proxy = scripted()
-    client = start(endpoint=proxy.target)
+    # A connection to a worker starts with a `Ping` too.
+    client = start("--no-routing", endpoint=proxy.target)
     assert client.run("append a s plain") == [0]
     assert not proxy.calls_of("Ping")
     for first in (0, 10):
