@@ -229,6 +229,21 @@ def test_page_configures_lists_and_deletes_a_stream(page, open_run, relay):
     assert evaluate(page, script) == [60_000, "runs/managed", None]
 
 
+def test_page_of_another_origin_holds_a_lease_and_sends_a_key(page, open_run, relay):
+    open_run("leased")
+    connect(page, relay)
+    script = """
+        const stream = basin.stream("runs/leased");
+        await stream.ensure();
+        const lease = await stream.acquireLease({ holder: "page", durationMs: 600_000 });
+        const options = { idempotencyKey: "k", epoch: lease.generation, fencingToken: lease.token };
+        const acks = [await stream.append("a", options), await stream.append("a", options)];
+        await lease.release();
+        return [...acks.map((ack) => ack.isRepeat), (await stream.describeLease()) ?? null];
+    """
+    assert evaluate(page, script) == [False, True, None]
+
+
 @pytest.mark.rule("Version")
 def test_page_sends_the_version_to_another_origin(page, open_run, relay):
     stream = open_run("version")

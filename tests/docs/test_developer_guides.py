@@ -118,9 +118,10 @@ def test_the_python_programs_of_the_manual_and_the_clients_readme_print_their_re
     assert terminal.run(ours) == "0 hello\n1 world\n"
     assert "4 b'4'" in terminal.run(guide.script() + of_s2)
     terminal.start(chat, until="rooms/lobby ['hello']")
-    asynchronous, blocking, member, manager = python_commands("../clients/python/README.md")
+    asynchronous, blocking, holder, member, manager = python_commands("../clients/python/README.md")
     assert terminal.run(asynchronous) == "stored from 0\n1001 998\n1002 999\n"
     assert terminal.run(blocking) == "0 ['hello']\n"
+    assert terminal.run(holder) == "0 False\n0 True\n"
     assert terminal.run(manager) == "inf\n"
     terminal.start(member, until="runs/2 0 hello")
 

@@ -69,8 +69,8 @@ export class Lease {
   /**
    * Ends the lease, so that another process can acquire it at once. Appends with its token then fail.
    *
-   * @throws {MillraceError} The code is `lease_lost` if the lease had ended before. After any other error, it expires by
-   * itself.
+   * @throws {MillraceError} The code is `lease_lost` if the lease had ended before. After any other error, it expires
+   * by itself.
    */
   async release(options?: CallOptions): Promise<void> {
     const signal = signalOf(options);

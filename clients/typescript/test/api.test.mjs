@@ -584,18 +584,19 @@ test("appends that share a request keep their own keys and epochs", async (t) =>
 });
 
 test("a retry keeps its forgotten writer once the key may have expired", async (t) => {
-  const { basin, held } = await proxied(t, isAppend, { retryTimeMs: 0 });
+  const { basin, held } = await proxied(t, isAppend);
   const failure = basin
     .stream("s")
     .append("x", { idempotencyKey: "k" })
     .catch((error) => error);
   (await held(0)).response.destroy();
+  refuse((await held(1)).response, 403, { code: "permission_denied", message: "scripted" });
   const { retry } = await failure;
   const later = Date.now() + 600_000;
   t.mock.method(Date, "now", () => later);
   const retried = retry();
-  assert.ok(writerOf(await held(1)));
-  refuse((await held(1)).response, 409, { code: "outcome_unknown", message: "scripted" });
+  assert.ok(writerOf(await held(2)));
+  refuse((await held(2)).response, 409, { code: "outcome_unknown", message: "scripted" });
   await assert.rejects(retried, { code: "outcome_unknown", outcome: "unknown" });
 });
 

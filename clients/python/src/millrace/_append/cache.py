@@ -6,7 +6,7 @@ from .._transport import Transport
 from .writer import Address, Writer
 
 _WRITERS_MAX = 32_768
-"""Beyond this number, the least recently used stream loses its writers. A handle still has the one that it used last."""
+"""Beyond this number, the least recently used stream loses its writers. A handle still has its last one."""
 
 
 class WriterCache:
