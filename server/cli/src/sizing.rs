@@ -172,6 +172,9 @@ impl Plan {
                 // The workers' buffers cannot shrink further, so the cache gives up its minimum.
                 let cache_bytes = plan.settings.cache_bytes_max.0.min(whole_mib(machine.memory_bytes / CACHE_SHARE));
                 plan.settings.cache_bytes_max = ByteSize(cache_bytes);
+                if given.idempotency_bytes_max.0 == 0 {
+                    plan.halve_cache_and_keys_to_fit(budget_bytes);
+                }
             }
         }
         plan
@@ -202,6 +205,16 @@ impl Plan {
             ..given.clone()
         };
         Self { settings, shards_count }
+    }
+
+    /// Halves the cache and the memory for idempotency keys, if that makes the plan's whole MiB fit `budget_bytes`.
+    fn halve_cache_and_keys_to_fit(&mut self, budget_bytes: u64) {
+        let excess_bytes = whole_mib(self.bytes()).saturating_sub(budget_bytes);
+        let Settings { cache_bytes_max, idempotency_bytes_max, .. } = &mut self.settings;
+        if (1..=cache_bytes_max.0 / 2 + idempotency_bytes_max.0 / 2).contains(&excess_bytes) {
+            cache_bytes_max.0 /= 2;
+            idempotency_bytes_max.0 /= 2;
+        }
     }
 
     /// See [`total_bytes`].
