@@ -49,5 +49,4 @@ def test_holders_keep_the_shortest_recommended_lease_through_a_failover(programs
     remaining = list(programs)
     for _ in range(ROUNDS_MAX):
         remaining = remaining and losers_among(remaining)
-        print("lost their lease:", remaining)
     assert not remaining
