@@ -228,7 +228,8 @@ fn a_new_leader_keeps_the_committed_keys_for_the_rest_of_their_window() {
     assert_eq!(append(&mut trio, old, "committed").map(Outcome::from), Some(Stored(0)));
     trio.run(2000);
     trio.isolated = Some(old);
-    let lost = [(); 2].map(|()| trio.rigs[old].send(Op::Append(keyed("lost"))));
+    // A deposed leader cannot know whether the stream still exists, so it does not acknowledge the repeat either.
+    let lost = ["lost", "lost", "committed"].map(|key| trio.rigs[old].send(Op::Append(keyed(key))));
     trio.run(3000);
     trio.isolated = None;
     trio.run(2000);

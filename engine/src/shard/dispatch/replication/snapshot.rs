@@ -121,6 +121,9 @@ impl Dispatcher {
                 step.groups.publish_chunks(&step.cx.config, slot, step.effects);
                 self.on_role_change(step, slot);
             }
+            if matches!(from, SnapshotCursor::Keys(_)) {
+                self.replicator.record_install_progress();
+            }
             // The rows of any page may reflect trims and deletions.
             step.groups.count_deletion();
             for op in ops {

@@ -94,6 +94,9 @@ impl Dispatcher {
             self.check_space(step, append.target.group, WritePurpose::Control)?;
             // The reply to an unchanged configuration succeeds or fails with the entries around it.
             step.stage_configure(stream_ref, config, Some((to, reply)));
+        } else if append.writer().is_none() && append.session.is_none() {
+            // This needs a ReadIndex round, because a later leader may have given the name to another stream.
+            step.effects.reply(to, reply);
         } else {
             self.replicator.reply_committed(&step.cx.config, to, reply, step.effects);
         }
