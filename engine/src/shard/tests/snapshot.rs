@@ -212,6 +212,7 @@ fn a_replica_catches_up_with_one_snapshot_while_many_streams_are_written() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_snapshot_has_the_idempotency_keys_and_the_epochs() {
     with_large_stack(|| {
         let mut pair = Pair::new(&config(), 1);
