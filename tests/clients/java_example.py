@@ -25,7 +25,7 @@ def copy_sources(folder):
 
 @functools.cache
 def build(tmp_path_factory):
-    """Returns the path of the jar file. Give all callers the group `java_example`, so that it is built only once."""
+    """Returns the jar file. Each process builds it once, so parallel tests share the group `java_example`."""
     project = copy_sources(tmp_path_factory.mktemp("java-example"))
     run("mvn", "package", cwd=project, environment=MAVEN_ENVIRONMENT)
     return project / "target/orders.jar"

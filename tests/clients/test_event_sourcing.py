@@ -180,7 +180,7 @@ def replay(basin):
 
 
 @pytest.mark.full
-@pytest.mark.xdist_group("java_example")
+@pytest.mark.exclusive
 def test_every_order_is_stored_once_through_kills_and_freezes(language, cluster, basin, program, endpoint, tmp_path):
     """Prints the times that the guide reports."""
     balances = tmp_path / "balances"
@@ -190,10 +190,11 @@ def test_every_order_is_stored_once_through_kills_and_freezes(language, cluster,
         for writer in writers:
             writer.wait_until_listening()
         callers = stack.enter_context(Callers(writers))
-        report = [run_round(faults, cluster, basin, writers, projection, callers) for faults in ROUNDS]
+        for faults in ROUNDS:
+            print(f"{language}: {run_round(faults, cluster, basin, writers, projection, callers)}")
         callers.wait_for_progress()
         outcomes = callers.finish()
-        print(language, collections.Counter(outcomes.values()), *report, sep="\n")
+        print(f"{language}: {collections.Counter(outcomes.values())}")
 
         # New processes get every order again, after the server has forgotten the keys.
         for writer in writers:

@@ -151,7 +151,7 @@ def test_stubs_append_once_while_the_leader_is_killed(cluster, command):
 
 
 @pytest.mark.full
-@pytest.mark.xdist_group("java_example")
+@pytest.mark.exclusive
 @pytest.mark.parametrize("library", ["java", "java-hedging", "go", "go-deadline", "python"])
 def test_stubs_append_once_through_every_failover(library, cluster, command):
     """Prints the times that docs/guides/grpc-retries.md reports."""
