@@ -136,6 +136,10 @@ impl Producer {
     ///
     /// A repeat keeps its original positions, which can precede those of records that were queued before it.
     ///
+    /// With [`match_seq_num`](crate::Conditions::match_seq_num), the producer advances its expected number for a repeat
+    /// too, although that stores nothing. The next new batch then stops the producer with `seq_num_mismatch`, unless
+    /// the stream's tail has that number.
+    ///
     /// # Errors
     ///
     /// Also fails if the key is invalid, or if the cluster's feature level is unknown or below 5. That does not stop
