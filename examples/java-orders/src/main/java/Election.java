@@ -11,6 +11,7 @@ import java.util.UUID;
 /** Elects the active writer with a lease. */
 final class Election {
     private static final String STREAM = "writer";
+    private static final long DURATION_MS = 2000;
 
     // These calls have their own channel. The call after a timeout then always goes to the next node.
     private final LeaseServiceBlockingStub leases = LeaseServiceGrpc.newBlockingStub(Millrace.connect());
@@ -36,7 +37,7 @@ final class Election {
     private AcquireLeaseResponse acquire(String holder) throws InterruptedException {
         var request = AcquireLeaseRequest.newBuilder()
                 .setBasin(Millrace.BASIN).setStream(STREAM).setHolder(holder)
-                .setDurationMs(2000).setWaitMs(500).setAttemptId(UUID.randomUUID().toString())
+                .setDurationMs(DURATION_MS).setWaitMs(500).setAttemptId(UUID.randomUUID().toString())
                 .build();
         while (true) {
             try {
@@ -56,13 +57,17 @@ final class Election {
 
     private void renewUntilLost(String token) throws InterruptedException {
         var request = RenewLeaseRequest.newBuilder().setBasin(Millrace.BASIN).setStream(STREAM).setToken(token).build();
+        long renewedAt = System.nanoTime();
         while (true) {
+            long sentAt = System.nanoTime();
             try {
                 leases.withDeadlineAfter(500, MILLISECONDS).renewLease(request);
+                renewedAt = sentAt;
                 Thread.sleep(500);
             } catch (StatusRuntimeException failure) {
                 System.err.println("cannot renew the lease: " + failure.getMessage());
-                if (!Millrace.detail(failure).getRetryable()) {
+                boolean hasExpired = System.nanoTime() - renewedAt >= MILLISECONDS.toNanos(DURATION_MS);
+                if (hasExpired || !Millrace.detail(failure).getRetryable()) {
                     return;
                 }
             }
