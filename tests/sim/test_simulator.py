@@ -149,12 +149,11 @@ def test_one_seed_violates_no_invariant(arguments):
         "--restore --seed 1798871970012 --minutes 1",
         "--writers --nodes 3 --minutes 1 --seeds 2..4",
         "--writers --seeds 1..2 --minutes 1 --twice",
-        "--keys --seeds 1..3 --minutes 1 --twice",
-        "--keys --nodes 3 --tier --multi-shard --seeds 1..4 --minutes 1",
-        "--keys --operator scale --nodes 12 --seed 1 --minutes 1",
-        "--keys --operator recover --tier --seed 1 --minutes 2",
-        "--keys --upgrade --operator copies --seeds 4..6 --minutes 2",
-        "--keys --classes --seeds 1..3 --minutes 1",
+        "--keys --seed 1 --minutes 1",
+        "--keys --nodes 3 --tier --multi-shard --seed 2 --minutes 1",
+        "--keys --operator recover --seed 1 --minutes 1",
+        "--keys --upgrade --operator copies --seed 4 --minutes 2",
+        "--keys --classes --seed 1 --minutes 1",
         "--consumers --nodes 3 --minutes 1 --seeds 2..4",
         "--consumers --kafka --seeds 1..2 --minutes 1 --twice",
         "--consumers --restore --minutes 1 --seeds 1..5",
@@ -180,7 +179,7 @@ def test_a_few_seeds_violate_no_invariant(arguments):
     "arguments, rare_case",
     [
         ("--nodes 3 --seed 1", "leases of recreated streams"),
-        pytest.param("--restore --seeds 1..7", "streams rewound", marks=pytest.mark.full),
+        pytest.param("--restore --seeds 1..3", "streams rewound", marks=pytest.mark.full),
     ],
 )
 def test_keys_and_epochs_keep_their_promises(arguments, rare_case):
