@@ -53,17 +53,10 @@ func (p *pendingAppend) run(ctx context.Context) (Ack, *Error) {
 		if mayRelocate && failure.suggestsStaleCache() && p.relocations < relocationsMax {
 			p.known = nil
 			p.relocations++
-		} else if failure.Code == errWriterForgotten && p.canDropWriter() {
-			p.request.rest.Writer = nil
 		} else if failure.cause == errQueueExpired || !p.retries.backOff(ctx, failure) {
 			return Ack{}, finalError(ctx, failure, p.mayBeStored)
 		}
 	}
-}
-
-// canDropWriter reports whether the batch's key alone can make its next attempts idempotent.
-func (p *pendingAppend) canDropWriter() bool {
-	return p.request.rest.IdempotencyKey != "" && p.request.rest.Writer != nil
 }
 
 func (p *pendingAppend) attempt(ctx context.Context) (Ack, *Error) {

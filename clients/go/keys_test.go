@@ -72,21 +72,23 @@ func TestCheckThatItsCallerHasCancelledFailsNoOtherCaller(t *testing.T) {
 	must(t, <-result)
 }
 
-func TestKeyedAppendContinuesWithoutAForgottenWriter(t *testing.T) {
+func TestKeyedAppendKeepsAForgottenWriter(t *testing.T) {
 	server := &scriptedServer{script: []error{lostResponse, forgottenWriter}}
 	server.featureLevel.Store(keysFeatureLevel)
-	stream := server.stream(t)
-	_, err := stream.AppendOnceIf(t.Context(), "key", Conditions{Epoch: 7}, Record{})
-	must(t, err)
-	_, err = stream.Append(t.Context(), Record{})
+	_, err := server.stream(t).AppendOnceIf(t.Context(), "key", Conditions{Epoch: 7}, Record{})
+	failure, isFailure := errors.AsType[*Error](err)
+	if !isFailure || !errors.Is(err, ErrOutcomeUnknown) {
+		t.Fatalf("got %v, want an unknown outcome", err)
+	}
+	expect(t, len(server.requests), 2)
+	_, err = failure.Retry(t.Context())
 	must(t, err)
 
-	first, last, plain := server.requests[0], server.requests[2], server.requests[3]
-	expect(t, last.Writer == nil, true)
-	expect(t, last.StreamId, first.StreamId)
+	first, last := server.requests[0], server.requests[2]
+	expect(t, last.Writer.GetId(), first.Writer.GetId())
+	expect(t, last.Writer.GetKnownTail(), first.Writer.GetKnownTail())
 	expect(t, last.IdempotencyKey, "key")
 	expect(t, last.Epoch, 7)
-	expect(t, plain.Writer.Id != first.Writer.Id, true)
 }
 
 func TestKeyMustBeValidUTF8(t *testing.T) {

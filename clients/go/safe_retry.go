@@ -13,8 +13,7 @@ func (e *Error) CanRetry() bool { return e.retry != nil }
 // returns the acknowledgement of the last batch. The producer stays stopped.
 //
 // If Retry fails, the outcome is still unknown, and the new error can be retried too. No retry can succeed once the
-// stream is deleted or the client is closed, and one may fail once the server has forgotten the writer. An append with
-// an idempotency key then relies on that key, so retry it within the server's idempotency window.
+// stream is deleted or the client is closed, and one may fail once the server has forgotten the writer.
 func (e *Error) Retry(ctx context.Context) (Ack, error) {
 	if e.retry == nil {
 		return Ack{}, e

@@ -117,15 +117,12 @@ func (s *knownStream) takeWriter() *millracepb.Writer {
 }
 
 // acknowledge takes back the writer of a stored batch. After a failure the writer is dropped instead, because a delayed
-// attempt could still use its batch number. It is nil if the server had forgotten it, and the batch has a key.
+// attempt could still use its batch number.
 func (s *knownStream) acknowledge(used *millracepb.Writer, tail uint64) {
 	s.mutex.Lock()
 	defer s.mutex.Unlock()
 	s.tail = max(s.tail, tail)
 	s.tailSeenAt = time.Now()
-	if used == nil {
-		return
-	}
 	if next := (writer{used.Id, used.BatchNum + 1}); len(s.idleWriters) < idleWritersMax && !next.isExhausted() {
 		s.idleWriters = append(s.idleWriters, next)
 	}

@@ -4,6 +4,9 @@ The marker `rule` names the row of docs/contributors/client-rules.md that a test
 """
 
 import contextlib
+import itertools
+import json
+import time
 
 import pytest
 from grpc import StatusCode
@@ -16,7 +19,7 @@ from harness.commands.client_command import Cli
 from harness.faults.client_proxies import lost_response, proxy_error, refusal, scripted_proxy
 from harness.protocols import raw_http
 from harness.servers.millrace_cluster import RetryingBasin
-from harness.servers.millrace_process import Millrace, faults_binary
+from harness.servers.millrace_process import Millrace, faults_binary, wait_until
 
 pytestmark = [
     pytest.mark.ci,
@@ -29,6 +32,7 @@ INVALID = ("no_effect", "invalid")
 # Rust and Go send it in a unary call.
 UNCOALESCED_BODY = "x" * 100_000
 ORDERS_COUNT = 20
+STREAM_WRITERS_MAX = 4096
 
 
 @pytest.fixture
@@ -74,12 +78,53 @@ def test_another_process_gets_the_original_position_of_a_key(start, stream, body
 
 
 @pytest.mark.rule("Keys")
-def test_key_resolves_the_outcome_although_the_writer_is_forgotten(start, scripted, stream):
+def test_keyed_append_is_not_sent_again_without_its_forgotten_writer(start, scripted, stream):
     proxy = scripted(Append=[lost_response, refusal("outcome_unknown")])
     client = start(endpoint=proxy.target)
-    assert client.run("append a s order once=k") == [Repeat(0)]
-    assert client.run("append b s plain") == [1]
-    assert stored_bodies(stream) == ["order", "plain"]
+    assert client.run("append a s order once=k") == [("unknown", "outcome_unknown")]
+    assert len(proxy.calls_of("Append")) == 2
+    assert client.run("retry a") == [0]
+    assert stored_bodies(stream) == ["order"]
+
+
+def evict_writers(stream):
+    """Appends with so many new writers that the stream forgets all earlier ones."""
+    # The idlest writer is evicted first, and idleness has a resolution of one second.
+    time.sleep(1.1)
+    address = {"basin": stream.basin.name, "stream": stream.name}
+    [location] = multiplexed(stream, [{**address, "locate": {}}])
+    batch = {"stream_id": location["location"]["stream_id"], "records": [{"body": "filler"}]}
+    for ids in itertools.batched(range(1, STREAM_WRITERS_MAX + 1), 512, strict=True):
+        tail = stream.tail()["seq_num"]
+        writers = [{"id": str(id), "batch_num": 0, "known_tail": tail} for id in ids]
+        lines = multiplexed(stream, [{**address, "append": {**batch, "writer": writer}} for writer in writers])
+        assert [line for line in lines if "ack" not in line] == []
+
+
+def multiplexed(stream, entries):
+    body = json.dumps({"entries": [{"id": id, **entry} for id, entry in enumerate(entries)]}).encode()
+    response = raw_http.request(stream.target, "POST", "/v1/appends", {"content-type": "application/json"}, body)
+    return [json.loads(line) for line in response.body.splitlines()]
+
+
+@pytest.mark.full
+@pytest.mark.rule("Keys")
+@pytest.mark.parametrize("is_expired", [False, True], ids=["remembered", "expired"])
+def test_batch_of_a_forgotten_writer_is_recognized_only_by_its_key(stack, programs, tmp_path, driver, is_expired):
+    arguments = ["--segment-bytes", "16MiB", "--idempotency-window", "1s" if is_expired else "1d"]
+    server = stack.enter_context(Millrace(tmp_path / "data", driver, arguments))
+    basin = raw_http.Account(server.target).create_basin()
+    for language, program in programs.items():
+        stream = basin.create_stream(name=language)
+        steps = [lost_response, refusal("permission_denied")]
+        proxy = stack.enter_context(scripted_proxy(language, server.target, Append=steps))
+        client = stack.enter_context(Calls(program, proxy.target, basin, *PATIENT))
+        assert client.run(f"append a {language} order once=k") == [("unknown", "permission_denied")]
+        evict_writers(stream)
+        if is_expired:
+            wait_until(lambda: server.metric("millrace_shard_idempotency_keys{") == 0, "the key has expired", 60)
+        assert client.run("retry a") == [("unknown", "outcome_unknown") if is_expired else Repeat(0)], language
+        assert client.run(f"append b {language} plain") == [1 + STREAM_WRITERS_MAX], language
 
 
 @pytest.mark.rule("Keys")

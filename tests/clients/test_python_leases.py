@@ -14,7 +14,7 @@ import pytest
 from grpc import StatusCode
 
 from harness.clients.client_workload import stored_bodies
-from harness.faults.client_proxies import Relay, ScriptedHttpProxy, lost_response, proxy_error, refusal
+from harness.faults.client_proxies import Relay, ScriptedHttpProxy, proxy_error
 
 pytestmark = [pytest.mark.ci, pytest.mark.millrace_only, pytest.mark.standalone]
 
@@ -93,19 +93,6 @@ async def test_concurrent_appends_keep_their_own_keys_and_epochs(basin):
             with pytest.raises(millrace.ConditionFailed) as rejected:
                 await handle.append("without an epoch")
             assert (rejected.value.code, rejected.value.epoch) == ("epoch_mismatch", epoch)
-
-
-async def test_retry_keeps_its_forgotten_writer_once_the_key_may_have_expired(stream, monkeypatch):
-    clock = fake_clock(monkeypatch, "_append.writer")
-    steps = [lost_response, refusal("permission_denied"), refusal("outcome_unknown")]
-    with ScriptedHttpProxy(stream.target, Append=steps) as proxy:
-        async with connect(proxy.target) as client:
-            with pytest.raises(millrace.OutcomeUnknown) as failure:
-                await handle_of(client, stream).append("order", idempotency_key="k")
-            clock.offset = 600
-            with pytest.raises(millrace.OutcomeUnknown, match="^outcome_unknown"):
-                await failure.value.retry()
-    assert len(proxy.calls_of("Append")) == len(steps)
 
 
 async def test_proxy_that_hides_the_health_check_is_named(stream):

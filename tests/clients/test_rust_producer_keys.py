@@ -5,7 +5,7 @@ import contextlib
 import pytest
 
 from harness.clients.client_workload import stored_bodies
-from harness.clients.concurrent_calls import Calls, Repeat
+from harness.clients.concurrent_calls import Calls
 from harness.clients.official_clients import PATIENT, rust_example
 from harness.faults.client_proxies import ScriptedProxy, lost_response, refusal
 
@@ -34,13 +34,7 @@ def test_producer_continues_after_a_repeat(stream):
     assert stored_bodies(stream) == ["order", "next"]
 
 
-def test_key_replaces_a_forgotten_writer(stream):
-    with client_behind(stream, lost_response, refusal("outcome_unknown")) as client:
-        assert client.run("produce a s order once=k") == [Repeat(0)]
-    assert stored_bodies(stream) == ["order"]
-
-
-def test_key_does_not_cover_the_next_batch(stream):
+def test_keyed_batch_keeps_a_forgotten_writer(stream):
     with client_behind(stream, lost_response, refusal("outcome_unknown")) as client:
         assert client.run("produce a s order,next once=k") == [("unknown", "outcome_unknown")]
         assert client.run("retry a") == [1]

@@ -207,8 +207,7 @@ impl Error {
     /// It returns the acknowledgement of the last batch. The producer stays stopped.
     ///
     /// If the retry fails, the outcome is still unknown, and the new error offers a retry too. No retry can succeed
-    /// once the stream is deleted, and one may fail once the server has forgotten the writer. For four minutes, an
-    /// idempotency key replaces a forgotten writer.
+    /// once the stream is deleted, and one may fail once the server has forgotten the writer.
     #[must_use]
     pub fn retry(&self) -> Option<impl Future<Output = Result<AppendAck>> + Send + use<>> {
         self.cause.retry.clone().filter(|_| self.outcome == Outcome::Unknown).map(Retry::run)

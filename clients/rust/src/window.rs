@@ -47,9 +47,6 @@ pub(crate) struct Window {
     in_doubt: usize,
     /// The number of those batches that an attempt without a response has sent. A frozen node may still store them.
     unanswered: usize,
-    /// The number of oldest batches that depend on their keys, because the server has forgotten the writer. The later
-    /// batches wait for them, and get a new writer.
-    orphaned: usize,
 }
 
 #[derive(Debug)]
@@ -59,12 +56,6 @@ struct Batch {
     key: Option<IdempotencyKey>,
     /// Fixed while the batch is in doubt. A later tail could make the server store it again.
     known_tail: u64,
-}
-
-impl Batch {
-    fn has_recent_key(&self) -> bool {
-        self.key.as_ref().is_some_and(IdempotencyKey::is_recent)
-    }
 }
 
 impl Window {
@@ -121,13 +112,11 @@ impl Window {
 
     /// Returns the next batch that the current attempt must send.
     pub(crate) fn next_unsent(&mut self) -> Option<AppendMessage> {
-        let batch = self.batches.get(self.sent).filter(|_| self.orphaned == 0 || self.sent < self.orphaned)?;
+        let batch = self.batches.get(self.sent)?;
         let unacknowledged = u32::try_from(self.sent).ok()?;
         self.sent += 1;
         let batch_num = self.first_batch_num + unacknowledged;
-        let writer = Writer { id: self.writer_id, batch_num, unacknowledged, known_tail: batch.known_tail };
-        // Once the key may have expired, only the forgotten writer keeps the server from storing the batch again.
-        let writer = (self.orphaned == 0 || !batch.has_recent_key()).then_some(writer);
+        let writer = Some(Writer { id: self.writer_id, batch_num, unacknowledged, known_tail: batch.known_tail });
         let idempotency_key = batch.key.as_ref().map(|key| key.text.clone()).unwrap_or_default();
         let Conditions { fencing_token, match_seq_num, epoch } = batch.conditions.clone();
         let head = AppendRequest { match_seq_num, fencing_token, writer, idempotency_key, epoch, ..<_>::default() };
@@ -148,11 +137,6 @@ impl Window {
         self.sent -= 1;
         self.in_doubt = self.in_doubt.saturating_sub(1);
         self.unanswered = self.unanswered.saturating_sub(1);
-        if self.orphaned == 1 {
-            self.writer_id = IdleWriter::new().id;
-            self.first_batch_num = 0;
-        }
-        self.orphaned = self.orphaned.saturating_sub(1);
         self.set_tail(tail.seq_num);
         if self.is_empty() && !self.has_room() {
             *self = Self { known_tail: self.known_tail, ..Self::new() };
@@ -178,12 +162,8 @@ impl Window {
         } else if error.outcome() == Outcome::Unknown {
             self.in_doubt = self.in_doubt.max(sent);
         } else if code == ErrorCode::OutcomeUnknown {
-            // This attempt stored nothing. If no other can have, the batch is sent again with a newer tail. Batches
-            // that may be stored are sent again without their writer, if their keys prevent duplicates.
-            is_retryable = self.batches.iter().take(self.in_doubt).all(Batch::has_recent_key);
-            if is_retryable {
-                self.orphaned = self.orphaned.max(self.in_doubt);
-            }
+            // This attempt stored nothing. If no other can have, the batch is sent again with a newer tail.
+            is_retryable = self.in_doubt == 0;
         }
         error.with_outcome(self.outcome(0)).with_retryable(is_retryable)
     }
@@ -213,10 +193,7 @@ const FAILED_CONDITIONS: [ErrorCode; 3] =
 
 #[cfg(test)]
 mod tests {
-    use tokio::time::Instant;
-
     use super::*;
-    use crate::idempotency_key::RECENT_TIME;
     use crate::proto::error_detail::Cause;
     use crate::proto::{ErrorDetail, Position};
 
@@ -225,14 +202,6 @@ mod tests {
             let records = vec![AppendRecord { body: "a".into(), ..<_>::default() }];
             window.push(Arc::new(records), Conditions::default(), None);
         }
-    }
-
-    fn give_key(window: &mut Window, index: usize) {
-        window.batches[index].key = Some(IdempotencyKey { text: index.to_string(), created_at: Instant::now() });
-    }
-
-    fn heads(window: &mut Window) -> Vec<AppendRequest> {
-        std::iter::from_fn(|| window.next_unsent()).map(|message| message.head).collect()
     }
 
     /// Returns the number, the unacknowledged predecessors and the known tail of each batch.
@@ -291,41 +260,15 @@ mod tests {
     }
 
     #[test]
-    fn keyed_batches_outlive_their_writer_and_later_batches_get_a_new_one() {
-        let mut window = in_doubt(2);
-        let old_id = window.writer_id;
-        give_key(&mut window, 0);
-        give_key(&mut window, 1);
-        push(&mut window, 1);
-        send(&mut window);
-        assert!(window.fail_attempt(refusal("outcome_unknown")).is_retryable());
-        let keyed = |key: &str| AppendRequest { idempotency_key: key.into(), ..<_>::default() };
-        assert_eq!(heads(&mut window), [keyed("0"), keyed("1")]);
-        assert!(window.acknowledge(&AppendResponse { is_repeat: true, ..response(3, 4) }).unwrap().is_repeat);
-        assert!(window.next_unsent().is_none());
-        assert!(!window.acknowledge(&response(8, 9)).unwrap().is_repeat);
-        assert_eq!(send(&mut window), [(0, 0, 9)]);
-        assert_ne!(window.writer_id, old_id);
-    }
-
-    #[test]
-    fn key_does_not_cover_the_next_batch_in_doubt() {
-        let mut window = in_doubt(2);
-        give_key(&mut window, 0);
-        send(&mut window);
-        assert!(!window.fail_attempt(refusal("outcome_unknown")).is_retryable());
-    }
-
-    #[test]
-    fn key_that_may_have_expired_does_not_replace_the_writer() {
+    fn keyed_batch_keeps_a_forgotten_writer() {
         let mut window = in_doubt(1);
-        give_key(&mut window, 0);
+        window.batches[0].key = Some(IdempotencyKey { text: "key".into() });
         send(&mut window);
-        assert!(window.fail_attempt(refusal("outcome_unknown")).is_retryable());
-        window.batches[0].key.as_mut().unwrap().created_at -= RECENT_TIME;
-        assert_eq!(send(&mut window), [(0, 0, 0)]);
         let error = window.fail_attempt(refusal("outcome_unknown"));
         assert_eq!((error.is_retryable(), error.outcome()), (false, Outcome::Unknown));
+        window.set_tail(9);
+        assert_eq!(send(&mut window), [(0, 0, 0)]);
+        assert!(window.acknowledge(&AppendResponse { is_repeat: true, ..response(3, 4) }).unwrap().is_repeat);
     }
 
     #[test]

@@ -583,7 +583,7 @@ test("appends that share a request keep their own keys and epochs", async (t) =>
   assert.deepEqual([error instanceof ConditionFailed, error.epoch], [true, 2]);
 });
 
-test("a retry keeps its forgotten writer once the key may have expired", async (t) => {
+test("a keyed retry keeps its forgotten writer", async (t) => {
   const { basin, held } = await proxied(t, isAppend);
   const failure = basin
     .stream("s")
@@ -592,8 +592,6 @@ test("a retry keeps its forgotten writer once the key may have expired", async (
   (await held(0)).response.destroy();
   refuse((await held(1)).response, 403, { code: "permission_denied", message: "scripted" });
   const { retry } = await failure;
-  const later = Date.now() + 600_000;
-  t.mock.method(Date, "now", () => later);
   const retried = retry();
   assert.ok(writerOf(await held(2)));
   refuse((await held(2)).response, 409, { code: "outcome_unknown", message: "scripted" });

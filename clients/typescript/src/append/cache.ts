@@ -29,7 +29,6 @@ export class WriterCache {
 
   /** Adds a writer whose next batch number is unused. */
   put(writer: Writer): void {
-    if (writer.isForgotten) return;
     writer.isIdle = true;
     // In a browser, the rejection of a stale stream ID has an unknown outcome, so a new handle must not get one.
     if (!IS_NODE) return;

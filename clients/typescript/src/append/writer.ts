@@ -15,8 +15,6 @@ import type { Multiplexers } from "./multiplexer.js";
 
 /** A stream forgets a writer after 15 idle minutes, and then needs a recent tail. */
 const TAIL_AGE_MS_MAX = 600_000;
-/** By default, a stream forgets an idempotency key after five minutes. An attempt may take a while to arrive. */
-const KEY_AGE_MS_MAX = 240_000;
 const TIMEOUT_MS_MAX = 2 ** 32 - 1;
 const LOCATE_GROUPS_COUNT = 256;
 const LASTING_REJECTIONS = new Set(["fencing_token_mismatch", "epoch_mismatch", "idempotency_key_conflict"]);
@@ -34,8 +32,6 @@ export class Writer {
   isIdle = false;
   /** True once it has come from the cache. A batch then fails with `TOKEN_CHANGED` instead of changing tokens. */
   isReused = false;
-  /** True once the stream has forgotten this writer during a keyed batch. No other batch may follow that one. */
-  isForgotten = false;
   /** Those of the current batch. While it may be stored, `append` must get only that batch again. */
   effects = new Effects();
   /** The context in which the hook sees the current batch. The default is that of the caller of `append`. */
@@ -48,7 +44,6 @@ export class Writer {
   #knownTail = 0;
   /** A time of the wall clock, because the monotonic one stops while a laptop sleeps. */
   #tailSeenAt = -Infinity;
-  #batchStartedAt = -Infinity;
 
   constructor(
     private readonly multiplexers: Multiplexers,
@@ -67,10 +62,7 @@ export class Writer {
     const { transport } = this.multiplexers;
     if (conditions.epoch || conditions.idempotencyKey) await this.featureLevel.require();
     // With a newer tail, a stream that has forgotten this writer would store the batch again.
-    if (!this.effects.mayBeStored) {
-      this.#batchStartedAt = Date.now();
-      if (this.#batchStartedAt - this.#tailSeenAt > TAIL_AGE_MS_MAX) await this.#locate();
-    }
+    if (!this.effects.mayBeStored && Date.now() - this.#tailSeenAt > TAIL_AGE_MS_MAX) await this.#locate();
     const retrier = new Retrier(transport);
     for (;;) {
       const result = await this.#newEntry(records, conditions, signal).run();
@@ -80,13 +72,11 @@ export class Writer {
         this.effects = new Effects();
         return { start: result.start, end: result.end, isRepeat: result.isRepeat };
       }
-      const isSafeToRepeat = !this.effects.mayBeStored || this.#isProtectedByKey(conditions);
-      const mayRepeat = result.code === "outcome_unknown" && isSafeToRepeat;
+      const mayRepeat = result.code === "outcome_unknown" && !this.effects.mayBeStored;
       if (!mayRepeat || !(await retrier.backOff(result, transport.closed).catch(() => false))) {
         throw result.final(isOutcomeUnknown(this.effects, result, conditions));
       }
-      if (this.effects.mayBeStored) this.isForgotten = true;
-      else await this.#locate();
+      await this.#locate();
     }
   }
 
@@ -95,11 +85,6 @@ export class Writer {
     this.isReused = false;
     this.#streamId = undefined;
     this.#tailSeenAt = -Infinity;
-  }
-
-  /** Returns true while the stream would recognize the current batch by its key alone. */
-  #isProtectedByKey({ idempotencyKey }: BatchOptions): boolean {
-    return idempotencyKey !== undefined && Date.now() - this.#batchStartedAt < KEY_AGE_MS_MAX;
   }
 
   #recordTail(tail: number): void {
@@ -124,10 +109,9 @@ export class Writer {
   }
 
   #newEntry(records: string[], conditions: BatchOptions, signal?: AbortSignal): Entry<Ack & { tail: number }> {
-    const hasOnlyKey = this.isForgotten && this.#isProtectedByKey(conditions);
     const fields = JSON.stringify({
       stream_id: this.#streamId,
-      writer: hasOnlyKey ? undefined : { id: this.#id, batch_num: this.#batchNum, known_tail: this.#knownTail },
+      writer: { id: this.#id, batch_num: this.#batchNum, known_tail: this.#knownTail },
       match_seq_num: conditions.matchSeqNum,
       fencing_token: conditions.fencingToken,
       epoch: conditions.epoch || undefined,

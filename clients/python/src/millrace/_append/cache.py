@@ -31,8 +31,6 @@ class WriterCache:
 
     def put(self, writer: Writer) -> None:
         """Adds a writer whose next batch number is unused."""
-        if writer.is_forgotten:
-            return
         writer.is_idle = True
         self._idle.setdefault(writer.address, []).append(writer)
         self._idle.move_to_end(writer.address)

@@ -25,8 +25,6 @@ from .multiplexer import Multiplexers
 
 _TAIL_AGE_MAX = 600.0
 """A stream forgets a writer after 15 idle minutes, and then needs a recent tail."""
-_KEY_AGE_MAX = 240.0
-"""By default, a stream forgets an idempotency key after five minutes. An attempt may take a while to arrive."""
 _TIMEOUT_MS_MAX = (1 << 32) - 1
 _LOCATE_GROUPS_COUNT = 256
 _TRACEPARENT_LENGTH_MAX = 256
@@ -54,8 +52,6 @@ class Writer:
         """True while any handle may take this writer."""
         self.is_reused = False
         """True once it has come from the cache. A batch then fails with `TOKEN_CHANGED` instead of changing tokens."""
-        self.is_forgotten = False
-        """True once the stream has forgotten this writer during a keyed batch. No other batch may follow that one."""
         self.effects = Effects()
         """Those of the current batch. While it may be stored, `append` must get only that batch again."""
         self.context: contextvars.Context | None = None
@@ -67,7 +63,6 @@ class Writer:
         self._stream_id = 0
         self._known_tail = 0
         self._tail_seen_at = -math.inf
-        self._batch_started_at = -math.inf
 
     async def append(
         self, records: Sequence[bytes], conditions: Conditions, caller: asyncio.Future[Ack] | None = None
@@ -79,21 +74,16 @@ class Writer:
         if conditions.needs_feature_level:
             await self.transport.shared(FeatureLevel).require()
         # With a newer tail, a stream that has forgotten this writer would store the batch again.
-        if not self.effects.may_be_stored:
-            self._batch_started_at = time.monotonic()
-            if self._batch_started_at - self._tail_seen_at > _TAIL_AGE_MAX:
-                await self._locate()
+        if not self.effects.may_be_stored and time.monotonic() - self._tail_seen_at > _TAIL_AGE_MAX:
+            await self._locate()
         retrier = None
         while isinstance(result := await self._entry(records, conditions, caller).run(), AttemptError):
             retrier = retrier or Retrier(self.transport, self.transport.settings.retry_time)
-            is_repeatable = not self.effects.may_be_stored or self._is_protected_by_key(conditions)
-            if result.code != "outcome_unknown" or not is_repeatable or (delay := retrier.back_off(result)) is None:
+            is_repeatable = result.code == "outcome_unknown" and not self.effects.may_be_stored
+            if not is_repeatable or (delay := retrier.back_off(result)) is None:
                 raise result.final(_outcome(self.effects, result, conditions)) from result.__cause__
             await asyncio.sleep(delay)
-            if self.effects.may_be_stored:
-                self.is_forgotten = True
-            else:
-                await self._locate()
+            await self._locate()
         ack, self._known_tail = result
         self._tail_seen_at = time.monotonic()
         self._batch_num += 1
@@ -105,10 +95,6 @@ class Writer:
         self.is_reused = False
         self._stream_id = 0
         self._tail_seen_at = -math.inf
-
-    def _is_protected_by_key(self, conditions: Conditions) -> bool:
-        """Returns true while the stream would recognize the current batch by its key alone."""
-        return bool(conditions.idempotency_key) and time.monotonic() - self._batch_started_at < _KEY_AGE_MAX
 
     async def _locate(self) -> None:
         # A later locate would erase what the appends have shown about the storage class.
@@ -129,9 +115,8 @@ class Writer:
         self, records: Sequence[bytes], conditions: Conditions, caller: asyncio.Future[Ack] | None
     ) -> Entry[tuple[Ack, int]]:
         fields = b'"stream_id":"%d","timeout_ms":%d' % (self._stream_id, _timeout_ms(self.transport.settings))
-        if not (self.is_forgotten and self._is_protected_by_key(conditions)):
-            writer = b'{"id":"%d","batch_num":%d,"known_tail":%d}' % (self._id, self._batch_num, self._known_tail)
-            fields += b',"writer":' + writer
+        writer = b'{"id":"%d","batch_num":%d,"known_tail":%d}' % (self._id, self._batch_num, self._known_tail)
+        fields += b',"writer":' + writer
         fields += conditions.encode()
         if (hook := self.transport.settings.traceparent) is not None:
             fields += _traceparent_field(hook, self.context)
