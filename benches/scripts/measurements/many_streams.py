@@ -5,7 +5,8 @@ this one in each workload. As a control, franz-go appends to 10,000 partitions t
 same engine and as many streams, but each request has only one response.
 
 With --keys, it instead compares appends that have an idempotency key with plain ones. Both have a writer. The memory of
-a key is the additional growth of a node's resident memory during 500,000 appends of one byte.
+a key is the additional growth of a node's resident memory during 500,000 appends of one byte, with a small cache. A
+lower --scale has too few keys for that figure.
 """
 
 import collections
@@ -29,6 +30,8 @@ WORKLOADS = {
 }
 RESULTS = {"appends_per_second": "Appends per second", "cpu_us": "Server CPU, µs", "client_cpu_us": "Client CPU, µs"}
 KEY_HEADINGS = ["Nodes", "Server CPU without keys, µs", "With keys, µs", "Ratio", "Bytes for each key and node"]
+# The growth of a larger cache would hide that of the keys.
+SMALL_CACHE = ["--cache-bytes-max", "16MiB"]
 SETUPS = {"single": 1, "cluster": 3}
 
 
@@ -83,10 +86,12 @@ def key_rows(settings: common.Settings) -> Iterator[list[str]]:
 def compare_keys(settings: common.Settings, nodes_count: int, workload: str, result: str) -> list[float]:
     """Returns the medians of a result for each append, without and with keys. Each run has new servers."""
 
+    options = SMALL_CACHE if result == "resident_bytes" else []
+
     def run(client: str) -> float:
         with (
             common.new_folder(settings.dir) as folder,
-            systems.Millrace(folder, nodes_count, systems.Network()) as system,
+            systems.Millrace(folder, nodes_count, systems.Network(), options) as system,
         ):
             flags = load_flags(settings, system, client, workload) | {"streams": settings.scaled(10_000)}
             wait_for_quiet_disk()
