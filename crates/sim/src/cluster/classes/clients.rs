@@ -16,7 +16,6 @@ use model::{
     BasinName, Failure, GroupId, Holder, Outcome, Rejected, Slot, StreamConfig, StreamId, StreamName, Unavailable,
 };
 
-use super::keyed::KeyedRequest;
 use super::names::Observation;
 use super::owners::SimOwnerId;
 use super::{CLIENTS, ClassEvent, ClassSim, NODES, SHARDS};
@@ -75,6 +74,14 @@ pub(super) enum Requester {
     Keyed(KeyedRequest),
     /// The simulator's own client, for requests that do not address a stream.
     Simulator,
+}
+
+/// A request of the workload of keys and epochs.
+pub(super) struct KeyedRequest {
+    pub(super) id: u64,
+    pub(super) group: GroupId,
+    /// Present if the request has only the name of its stream.
+    pub(super) router: Option<Box<ClassRouter>>,
 }
 
 pub(super) struct OutgoingRequest(pub(super) Requester, pub(super) Op);

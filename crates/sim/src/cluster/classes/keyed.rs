@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use engine::event::{Append, Op, Reply, SessionId};
 use engine::storage_class::{ClassRouter, RoutingStep};
-use model::{Failure, GroupId};
+use model::Failure;
 
-use super::clients::{CLASSES, OutgoingRequest, Requester, spec};
+use super::clients::{CLASSES, KeyedRequest, OutgoingRequest, Requester, spec};
 use super::owners::SimOwnerId;
 use super::{ClassEvent, ClassSim, NAME_SHARD, SHARDS};
 use crate::keyed::{ACT_US, Action, DRAIN_US_MAX, KeyedWorkload};
@@ -16,14 +16,6 @@ pub(super) struct KeyedClients {
     workload: KeyedWorkload,
     /// The owner of each open session.
     sessions: BTreeMap<SessionId, SimOwnerId>,
-}
-
-/// A request of the workload.
-pub(super) struct KeyedRequest {
-    id: u64,
-    group: GroupId,
-    /// Present if the request has only the name of its stream.
-    router: Option<Box<ClassRouter>>,
 }
 
 impl ClassSim {
