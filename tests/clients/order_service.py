@@ -117,7 +117,7 @@ class Callers:
         goals = [count + 5 for count in self._counts]
 
         def has_progressed():
-            assert not self._failures
+            assert not self._failures, self._failures
             return all(count >= goal for count, goal in zip(self._counts, goals, strict=True))
 
         wait_until(has_progressed, "every caller places orders", WAIT_SECONDS_MAX)
@@ -127,7 +127,7 @@ class Callers:
         self._is_stopping = True
         for thread in self._threads:
             thread.join()
-        assert not self._failures
+        assert not self._failures, self._failures
         return self.outcomes
 
     def __enter__(self):
