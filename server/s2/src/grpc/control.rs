@@ -156,6 +156,7 @@ mod tests {
                 | Route::Locate(_)
                 | Route::AppendMany
                 | Route::Lease(_)
+                | Route::ClearEpoch(_)
                 | Route::Subscription
                 | Route::ConsumerCommit(_)
         );
