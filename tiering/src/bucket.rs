@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
 use model::GroupId;
 use object_store::path::Path;
 use object_store::{
@@ -470,7 +471,7 @@ impl Bucket {
             increment(&REQUESTS.writes);
             self.store.put(&path, object.clone().into())
         };
-        let put = self.policy.change(self.monitor.url(), name, Change::Replace, put).await;
+        let put = self.policy.change(self.monitor.url(), &[name], Change::Replace, put).await;
         let put = put.map_err(|error| TierError::Unavailable(format!("{name}: {}", error_chain(&error))));
         self.monitor.record(Operation::Put, put.map(drop))
     }
@@ -622,11 +623,20 @@ impl Bucket {
     ///
     /// Fails if the bucket is unavailable.
     pub async fn delete(&self, name: &str) -> Result<(), TierError> {
+        self.delete_batch(&[name]).await
+    }
+
+    /// Deletes objects with one request, if the service can. Otherwise it tries each, also after a failure.
+    pub(crate) async fn delete_batch(&self, names: &[&str]) -> Result<(), TierError> {
+        let Some(&first) = names.first() else { return Ok(()) };
         self.admit(Operation::Delete).await?;
-        let path = self.path(name);
-        let deleted = self.policy.change(self.monitor.url(), name, Change::Replace, || self.store.delete(&path)).await;
-        let deleted = TierError::unless_lost(deleted.map_err(|error| to_tier_error(name, &error)));
-        self.monitor.record(Operation::Delete, deleted.map(drop))
+        let delete = || async {
+            let paths: Vec<_> = names.iter().map(|name| Ok(self.path(name))).collect();
+            let results: Vec<_> = self.store.delete_stream(stream::iter(paths).boxed()).collect().await;
+            results.into_iter().filter_map(Result::err).find(|error| !is_absent(error)).map_or(Ok(()), Err)
+        };
+        let deleted = self.policy.change(self.monitor.url(), names, Change::Replace, delete).await;
+        self.monitor.record(Operation::Delete, deleted.map_err(|error| to_tier_error(first, &error)))
     }
 
     /// Reads a byte range of an object.
@@ -688,7 +698,7 @@ impl Sink for Bucket {
             self.store.put_opts(&path, object.clone().into(), PutMode::Create.into())
         };
         let put = || self.policy.repeat(Operation::Put, object.len(), &put);
-        let created = match self.policy.change(self.monitor.url(), name, Change::Create, put).await {
+        let created = match self.policy.change(self.monitor.url(), &[name], Change::Create, put).await {
             Ok(_) => Ok(CreateOutcome::Created),
             Err(Error::AlreadyExists { .. }) => Ok(CreateOutcome::Conflict),
             // Even a missing bucket is retryable: the operator can recreate it or fix its name, and no data is lost.
@@ -729,8 +739,12 @@ const MISSING_BUCKET_CODES: [&str; 2] = ["<Code>NoSuchBucket</Code>", "<Code>Con
 
 fn to_tier_error(name: &str, error: &Error) -> TierError {
     let text = format!("{name}: {}", error_chain(error));
-    let is_absent = matches!(error, Error::NotFound { .. }) && !MISSING_BUCKET_CODES.iter().any(|it| text.contains(it));
-    if is_absent { TierError::Lost(text) } else { TierError::Unavailable(text) }
+    if is_absent(error) { TierError::Lost(text) } else { TierError::Unavailable(text) }
+}
+
+/// Returns true if an object is missing, but its bucket is not.
+fn is_absent(error: &Error) -> bool {
+    matches!(error, Error::NotFound { .. }) && !MISSING_BUCKET_CODES.iter().any(|it| error_chain(error).contains(it))
 }
 
 /// Returns a retry policy that ends within about a second, because clients may be waiting. See also [`Retries`].

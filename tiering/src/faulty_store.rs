@@ -58,6 +58,7 @@ pub(crate) struct FaultyStore {
     /// Faults for the next requests, and the fault for all later requests.
     faults: Mutex<(VecDeque<Fault>, Option<Fault>)>,
     reads_count: AtomicUsize,
+    deletions_count: AtomicUsize,
     read_bytes: AtomicU64,
     read_latency: Mutex<Option<Duration>>,
     /// The random generator's state, if random delays and faults are enabled.
@@ -98,6 +99,11 @@ impl FaultyStore {
 
     pub(crate) fn reads_count(&self) -> usize {
         self.reads_count.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of requests to delete one or more objects.
+    pub(crate) fn deletions_count(&self) -> usize {
+        self.deletions_count.load(Ordering::Relaxed)
     }
 
     pub(crate) fn read_bytes(&self) -> u64 {
@@ -186,6 +192,7 @@ impl ObjectStore for FaultyStore {
     }
 
     fn delete_stream(&self, paths: BoxStream<'static, Result<Path>>) -> BoxStream<'static, Result<Path>> {
+        self.deletions_count.fetch_add(1, Ordering::Relaxed);
         if self.faults.lock().unwrap().1 == Some(Fault::Refused) {
             return paths.map(|_| Err(Error::Generic { store: "faulty store", source: "Refused".into() })).boxed();
         }

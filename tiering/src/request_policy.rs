@@ -27,23 +27,27 @@ impl RequestPolicy {
         self.attempt(url, || Box::pin(send_request())).await
     }
 
-    /// Sends a request that changes the object `name`, and retries it.
+    /// Sends a request that changes the objects `names`, and retries it.
     pub(crate) async fn change<T, F: Future<Output = Result<T, Error>>>(
         &self,
         url: &str,
-        name: &str,
+        names: &[&str],
         kind: Change,
         send_request: impl Fn() -> F,
     ) -> Result<T, Error> {
         let send_request = &send_request;
         let attempt = || async move {
             if let Some(spacing) = &self.spacing {
-                spacing.begin(name, kind).await;
+                for name in names {
+                    spacing.begin(name, kind).await;
+                }
             }
             self.check_change().await?;
             let result = Box::pin(send_request()).await;
             if let Some(spacing) = &self.spacing {
-                spacing.end(name, kind);
+                for name in names {
+                    spacing.end(name, kind);
+                }
             }
             result
         };
@@ -96,7 +100,7 @@ mod tests {
         let check: ChangeCheck = Arc::new(|| Box::pin(async { Err(TierError::Unavailable("taken over".to_owned())) }));
         let retries = Retries::for_server(Duration::from_secs(15)).with_check(check);
         let policy = RequestPolicy { retries: Some(Arc::new(retries)), ..RequestPolicy::default() };
-        let result = policy.change("bucket", "object", Change::Create, || async { Ok(()) }).await;
+        let result = policy.change("bucket", &["object"], Change::Create, || async { Ok(()) }).await;
         assert!(result.expect_err("no permission").to_string().contains("taken over"));
     }
 }

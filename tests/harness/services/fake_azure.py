@@ -42,11 +42,12 @@ class AzureRequest(Request):
         return by_component.get(self.query.get("comp"), self.command)
 
     def _key(self, path: str) -> str:
-        if self.query.get("comp") == "batch":
-            # Millrace deletes one object in each batch.
-            (path,) = re.findall(r"^DELETE /(\S+) HTTP", self.body.decode(), re.M)
-            path = urllib.parse.unquote(path)
-        return super()._key(path)
+        return self._batch_keys()[0] if self.query.get("comp") == "batch" else super()._key(path)
+
+    def _batch_keys(self) -> list[str]:
+        to_key = super()._key
+        paths = re.findall(r"^DELETE /(\S+) HTTP", self.body.decode(), re.M)
+        return [to_key(urllib.parse.unquote(path)) for path in paths]
 
     def _enforce_rules(self, endpoint: AzureEndpoint) -> bool:
         # https://learn.microsoft.com/rest/api/storageservices/authorize-with-shared-key
@@ -69,12 +70,18 @@ class AzureRequest(Request):
 
     def _delete(self, endpoint: AzureEndpoint) -> bool:
         # A batch has status 202 even if its part fails: https://learn.microsoft.com/rest/api/storageservices/blob-batch
-        with endpoint.bucket.lock:
-            deleted = endpoint.bucket.objects.pop(self.key, None)
-        status = "404 The specified blob does not exist." if deleted is None else "202 Accepted"
-        part = f"Content-Type: application/http\r\nContent-ID: 0\r\n\r\nHTTP/1.1 {status}\r\n\r\n"
+        keys = self._batch_keys()
+        if len(keys) > 256:
+            return self.refuse("more than 256 requests in a batch", 400, "ExceedsMaxBatchRequestCount")
+        parts = ""
+        for number, key in enumerate(keys):
+            with endpoint.bucket.lock:
+                deleted = endpoint.bucket.objects.pop(key, None)
+            status = "404 The specified blob does not exist." if deleted is None else "202 Accepted"
+            parts += f"--batch\r\nContent-Type: application/http\r\nContent-ID: {number}\r\n\r\n"
+            parts += f"HTTP/1.1 {status}\r\n\r\n"
         headers = {"Content-Type": "multipart/mixed; boundary=batch"}
-        return self.respond(202, f"--batch\r\n{part}--batch--\r\n", headers)
+        return self.respond(202, f"{parts}--batch--\r\n", headers)
 
     def _list(self, endpoint: AzureEndpoint) -> bool:
         """Precedes each page with an empty one, because only an empty `NextMarker` ends a listing.

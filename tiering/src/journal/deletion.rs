@@ -85,27 +85,22 @@ impl Undeleted {
     }
 }
 
-/// Deletes objects from the end of `names`, until [`FAILURES_MAX`] deletions have failed. Returns the remaining names,
-/// with the failed ones first, so that those cannot block the others.
+/// Deletes batches from the end of `names`, until one fails. Returns the remaining names, with that batch first, so that
+/// it cannot block the others.
 async fn delete_all(bucket: Bucket, mut names: Vec<String>) -> Vec<String> {
-    let mut in_flight = JoinSet::new();
-    let mut failed = Vec::new();
-    loop {
-        while in_flight.len() < IN_FLIGHT_MAX
-            && failed.len() < FAILURES_MAX
-            && let Some(name) = names.pop()
-        {
-            let bucket = bucket.clone();
-            in_flight.spawn(async move { bucket.delete(&name).await.is_err().then_some(name) });
+    while !names.is_empty() {
+        let start = names.len().saturating_sub(BATCH_OBJECTS_MAX);
+        let batch: Vec<_> = names[start..].iter().map(String::as_str).collect();
+        if bucket.delete_batch(&batch).await.is_err() {
+            names.rotate_left(start);
+            break;
         }
-        let Some(deleted) = in_flight.join_next().await else { break };
-        failed.extend(deleted.ok().flatten());
+        names.truncate(start);
     }
-    failed.append(&mut names);
-    failed
+    names
 }
 
-const IN_FLIGHT_MAX: usize = 8;
-const FAILURES_MAX: usize = 8;
+/// The most objects that Azure deletes in one request. S3 allows 1,000.
+const BATCH_OBJECTS_MAX: usize = 256;
 /// The failed deletions that are remembered for each bucket. [`Journal::prune`] finds further ones.
 const UNDELETED_MAX: usize = 16_384;

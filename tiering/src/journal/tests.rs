@@ -107,6 +107,22 @@ async fn any_request_of_an_owner_may_get_no_response() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn released_objects_are_deleted_in_batches() {
+    let (buckets, mut journal) = TestBuckets::with_journal(1, "a").await;
+    for _ in 0..300 {
+        journal.write("log".into(), 2, "b".into());
+        journal.commit().await.unwrap();
+    }
+    let store = &buckets.zones[0].0;
+    let count_before = store.deletions_count();
+    journal.remove("log");
+    journal.commit().await.unwrap();
+    sleep(Duration::from_secs(1)).await;
+    assert_eq!(store.deletions_count() - count_before, 2);
+    assert_eq!(journal.location.slots.list().await.unwrap().filled().count(), 1);
+}
+
+#[tokio::test(start_paused = true)]
 async fn failed_deletions_are_finished_later() {
     let (buckets, mut journal) = TestBuckets::with_journal(3, "a").await;
     for _ in 0..40 {
