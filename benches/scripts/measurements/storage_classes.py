@@ -7,7 +7,8 @@ minute. In a second run, the tier's bucket also returns 503 for 3 s, starting wi
 
     measure storage-classes [[OLD] NEW] [OPTIONS] [-- SERVE_OPTIONS]
 
-Latencies and requests are medians of the runs, and the slowest append and the failures cover all runs.
+Latencies and requests are medians of the runs, and the slowest append and the failures cover all runs. A version that
+stalls after a lost request sends fewer requests meanwhile, so compare their numbers with --no-losses.
 """
 
 import dataclasses
@@ -79,12 +80,13 @@ class Column:
 class FaultyBuckets:
     """Gives each request the faults of its bucket, and starts the scheduled faults of a run."""
 
-    def __init__(self, storage_class: str, is_throttled: bool, seed: int) -> None:
+    def __init__(self, storage_class: str, is_throttled: bool, has_losses: bool, seed: int) -> None:
         self.faults = {name: Faults(10 * seed + index) for index, name in enumerate(["tier", *ZONES])}
         for name, faults in self.faults.items():
             faults.latency = TIER_LATENCY if name == "tier" else EXPRESS_LATENCY
         self._journal_bucket = "tier" if storage_class == "standard" else ZONES[0]
-        self._is_loss_due = True
+        self._lost_share = LOST_SHARE if has_losses else 0
+        self._is_loss_due = has_losses
         self._is_throttling_due = is_throttled
         self._lock = threading.Lock()
         self._started = math.inf
@@ -98,7 +100,7 @@ class FaultyBuckets:
         self._seconds = seconds
         self._started = time.monotonic()
         for faults in self.faults.values():
-            faults.lost_share = LOST_SHARE
+            faults.lost_share = self._lost_share
 
     def intercept(self, request: Request) -> bool:
         bucket, _, name = request.key.partition("/")
@@ -116,7 +118,9 @@ class FaultyBuckets:
 
 
 def main(arguments: list[str]) -> None:
-    settings = Parser("storage-classes", __doc__, repeat=1).parse_with_binaries(arguments)
+    parser = Parser("storage-classes", __doc__, repeat=1)
+    parser.add_argument("--no-losses", action="store_true", help="every request gets a response")
+    settings = parser.parse_with_binaries(arguments)
     programs = settings.binaries or [prepare_server()]
     versions = [""] if len(programs) == 1 else [", old", ", new"]
     columns = {}
@@ -148,7 +152,7 @@ def measure(
     seconds = max(2, RUN_SECONDS * settings.scale)
     zones = ",".join(f"s3://{zone}/{zone}" for zone in ZONES)
     flags = ["--tier", Bucket.URL, "--tier-express", zones, "--storage-class", storage_class, *settings.serve_options]
-    buckets = FaultyBuckets(storage_class, is_throttled, seed)
+    buckets = FaultyBuckets(storage_class, is_throttled, not settings.no_losses, seed)
     with Bucket().endpoint() as s3:
         s3.intercept = buckets.intercept
         with new_server(settings.dir, *flags, program=program, environment=s3.environment) as server:
