@@ -444,6 +444,7 @@ PARAMETERS = {
     "s2-encryption-key": KEYS,
     "millrace-no-create": ["1", "0", "x", ""],
     "millrace-timing": ["1", "0", "x", ""],
+    "idempotency-key": ["order-1", '"order-2"', "k" * 128],
     "traceparent": [f"00-{'1' * 32}-{'2' * 16}-01", "00-1-2-01", "x", ""],
     "last-event-id": ["1,2,3", "1,2", "a,b,c", "", "1,2,3,4", "-1,2,3"],
     "s2-stream-config": [

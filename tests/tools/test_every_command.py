@@ -17,7 +17,7 @@ PATIENT = {"verify"}
 # Valid values for the required arguments of commands that connect to a server. Any other placeholder gets a name.
 VALUES = {"BASIN/STREAM": "some-basin/stream", "SEQ_NUM": "1", "CIDR": "10.0.0.0/8"}
 VALUES |= {"BASIN/CONSUMER": "some-basin/consumer"}
-VALUES |= {"PERMISSION": "read", "OPERATION": "read", "COUNT": "2", "POSITION": "earliest"}
+VALUES |= {"PERMISSION": "read", "OPERATION": "read", "COUNT": "2", "EPOCH": "2", "POSITION": "earliest"}
 # The arguments of the commands whose placeholders have other meanings elsewhere.
 ARGUMENTS = {
     ("consumer", "seek"): ["some-basin/consumer", "--to", "now"],
