@@ -103,7 +103,7 @@ class FaultyBuckets:
             faults.lost_share = self._lost_share
 
     def intercept(self, request: Request) -> bool:
-        bucket, _, name = request.key.partition("/")
+        bucket, _, name = first_key(request).partition("/")
         progress = (time.monotonic() - self._started) / self._seconds
         with self._lock:
             if self._is_loss_due and progress > 1 / 3 and bucket == self._journal_bucket and is_commit(request):
@@ -187,6 +187,12 @@ def append(generator: pathlib.Path, endpoint: str, seconds: float) -> dict:
     if not result.get("latency"):
         sys.exit(f"error: `millrace bench` measured no append\n{process.stdout}{process.stderr}")
     return result
+
+
+def first_key(request: Request) -> str:
+    """Returns the key of a request. A deletion has its keys in its body."""
+    listed = re.search(rb"<Key>(.*?)</Key>", request.body) if request.operation == "DELETE" else None
+    return listed[1].decode() if listed else request.key
 
 
 def is_commit(request: Request) -> bool:
