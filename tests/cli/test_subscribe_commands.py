@@ -166,6 +166,8 @@ def test_unnamed_subscription_continues_after_trimmed_records_only_on_request(ba
         assert "records 3 to 4 of stream `s`" in error and "--accept-gaps" in error
         with subscribed(cli, basin.name, "--accept-gaps") as process:
             assert b"records 3 to 4 were removed" in read_line(process.stderr)
+            basin.create_stream(name="later").append("after the gap")
+            assert read_line(process.stdout) == b"later\tafter the gap\n"
             process.terminate()
             assert process.wait(SECONDS_MAX) == 0
 

@@ -442,11 +442,12 @@ def lost_response(context, forward):
 
 
 def after_first_response(step):
-    """Returns a step that forwards one response, and continues with `step`."""
+    """Returns a step that forwards one response, and continues the same call with `step`."""
 
     def both(context, forward):
-        yield next(forward())
-        yield from step(context, forward)
+        responses = forward()
+        yield next(responses)
+        yield from step(context, lambda: responses)
 
     return both
 
