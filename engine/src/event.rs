@@ -10,6 +10,7 @@ mod consumer;
 mod effect;
 mod envelope;
 mod layout;
+mod lease;
 mod producers;
 mod read;
 mod reply;
@@ -33,14 +34,15 @@ pub use self::consumer::{
 pub use self::effect::{CheckpointPart, Effect, Effects, Event, GroupMessage, LogReadId, Now, ReadFailure};
 pub use self::envelope::{GroupEnvelope, OutgoingEnvelope, PeerBatches, ReplicaMessage};
 pub use self::layout::{ReplicaLag, StoredRange, StreamLayout};
+pub use self::lease::LeaseRequest;
 pub use self::producers::{ProducersAction, ProducersRequest};
 pub use self::read::{Follow, Read, ReadLimits, ReadStart, Watch, WatchMode, WatchedStream};
 pub use self::reply::{
     AppendTimes, Appended, LineageStatus, Losses, Provision, ReadBatch, ReadReply, Reply, StreamStatus, WholeFrames,
 };
 pub use self::request::{
-    ClassRequest, FollowerRead, GroupQuery, HOME_NODE, LastAdministrator, LeadershipCommand, LeaseRequest, MarkLost,
-    Op, ReplyTo, Request, UsageScope,
+    ClassRequest, FollowerRead, GroupQuery, HOME_NODE, LastAdministrator, LeadershipCommand, MarkLost, Op, ReplyTo,
+    Request, UsageScope,
 };
 pub use self::restore::{RestoreAction, RestoreProgress, RestoreRequest};
 pub use self::target::{CipherSpec, StreamSpec, Target};

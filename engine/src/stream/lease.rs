@@ -35,7 +35,7 @@ pub struct LeaseGrant {
 /// The lease state of a stream that has had a lease. Other streams do not allocate it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Lease {
-    /// The generation of the latest grant. See [`GenerationFloor`].
+    /// The generation of the latest grant. See [`GenerationBound`].
     pub generation: u64,
     /// The current grant, unless it was ended explicitly. It may have expired.
     pub held: Option<LeaseGrant>,
@@ -45,15 +45,15 @@ pub struct Lease {
 
 /// The number that the generation of a new grant must exceed, whether or not its stream has had a lease.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct GenerationFloor(pub(crate) u64);
+pub(crate) struct GenerationBound(pub(crate) u64);
 
-impl GenerationFloor {
-    /// Returns the floor at a time in Unix milliseconds. It is that time in microseconds.
+impl GenerationBound {
+    /// Returns the lower bound at a time in Unix milliseconds. It is that time in microseconds.
     pub(crate) fn at(wall_ms: u64) -> Self {
         Self(wall_ms.saturating_mul(1000).min(CLOCK_US_MAX))
     }
 
-    /// Raises the floor to the generation of a lease.
+    /// Raises the lower bound to the generation of a lease.
     pub(crate) fn raise(&mut self, lease: Option<&Lease>) {
         self.0 = self.0.max(lease.map_or(0, |lease| lease.generation));
     }
@@ -64,7 +64,7 @@ impl GenerationFloor {
 pub(crate) struct LeaseDeadlines {
     deadlines: BTreeMap<StreamId, Deadline>,
     /// Covers the grants of this leader, including the pending ones.
-    pub(crate) floor: GenerationFloor,
+    pub(crate) generation_bound: GenerationBound,
     /// Time at which this node became the leader. All other leases are measured from it.
     since_us: u64,
 }
@@ -79,7 +79,7 @@ struct Deadline {
 
 impl LeaseDeadlines {
     pub(crate) const fn new(since_us: u64) -> Self {
-        Self { deadlines: BTreeMap::new(), floor: GenerationFloor(0), since_us }
+        Self { deadlines: BTreeMap::new(), generation_bound: GenerationBound(0), since_us }
     }
 
     /// Records that a lease was granted or renewed at `now_us`.
@@ -144,9 +144,9 @@ impl Lease {
     }
 
     /// Returns the generation of the grant that follows `previous`.
-    pub(crate) fn next_generation(previous: Option<&Self>, mut floor: GenerationFloor) -> u64 {
-        floor.raise(previous);
-        floor.0.saturating_add(1)
+    pub(crate) fn next_generation(previous: Option<&Self>, mut bound: GenerationBound) -> u64 {
+        bound.raise(previous);
+        bound.0.saturating_add(1)
     }
 
     /// Encodes the lease.

@@ -21,7 +21,7 @@ use self::reservations::Reservations;
 use self::writers::WriterTotals;
 use crate::changed_keys::ChangedKeys;
 use crate::stream::deleted_basins::DeletedBasins;
-use crate::stream::lease::GenerationFloor;
+use crate::stream::lease::GenerationBound;
 use crate::stream::retention_pace::RetentionPace;
 use crate::stream::state::Stream;
 
@@ -62,7 +62,7 @@ pub struct StreamTable {
     /// The highest [`Stream::required_level`] that any stream has had.
     pub(crate) required_level: FeatureLevel,
     /// The highest generation of a lease that any stream has had in this process. Only a leader uses it.
-    pub(crate) generation_floor: GenerationFloor,
+    pub(crate) generation_bound: GenerationBound,
     /// The slots whose rows in a catalog may have changed.
     pub(crate) changed: ChangedKeys<u32>,
 }
@@ -161,7 +161,7 @@ impl StreamTable {
         let mut stream = stream.into();
         stream.config = self.intern(Arc::clone(&stream.config));
         self.require(stream.required_level());
-        self.generation_floor.raise(stream.lease.as_deref());
+        self.generation_bound.raise(stream.lease.as_deref());
         let slot = slot_of(stream.id);
         self.generation = self.generation.max(generation_of(stream.id));
         if self.slots.len() <= slot as usize {
@@ -200,7 +200,7 @@ impl StreamTable {
     pub(crate) fn load(&mut self, mut stream: Box<Stream>) {
         stream.config = self.intern(Arc::clone(&stream.config));
         self.require(stream.required_level());
-        self.generation_floor.raise(stream.lease.as_deref());
+        self.generation_bound.raise(stream.lease.as_deref());
         self.generation = self.generation.max(generation_of(stream.id));
         let at = slot_of(stream.id) as usize;
         if self.slots.len() <= at {

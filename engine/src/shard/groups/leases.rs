@@ -13,7 +13,7 @@ use crate::shard::groups::group::Group;
 use crate::shard::groups::lookup::StreamRef;
 use crate::shard::groups::now_s;
 use crate::shard::groups::step::Step;
-use crate::stream::lease::{GenerationFloor, Lease, LeaseGrant};
+use crate::stream::lease::{GenerationBound, Lease, LeaseGrant};
 use crate::stream::op::ControlOp;
 use crate::stream::pending::PendingStatus;
 use crate::stream::state::seconds;
@@ -46,22 +46,23 @@ impl Step<'_> {
         }
     }
 
-    /// Returns the floor for the generation of a stream's next grant. Call it before the grant's fence is staged.
-    pub(crate) fn generation_floor(&self, stream_ref: StreamRef) -> GenerationFloor {
+    /// Returns the lower bound for the generation of a stream's next grant. Call it before the grant's fence is staged.
+    pub(crate) fn generation_bound(&self, stream_ref: StreamRef) -> GenerationBound {
         let level = self.groups[stream_ref.slot].feature_level(self.cx).max(self.cx.expected_level);
         if level.enables(Feature::LastingGenerations) {
-            self.clock_floor(stream_ref)
+            self.lasting_generation_bound(stream_ref)
         } else {
             // Version 0.8.0 relies on the sequence numbers that a rewind skips, and would repeat a higher generation.
-            GenerationFloor(self.groups.stream(stream_ref).next().seq_num)
+            GenerationBound(self.groups.stream(stream_ref).next().seq_num)
         }
     }
 
-    /// Returns the floor for a generation that must also exceed those of deleted and lost streams.
-    pub(crate) fn clock_floor(&self, stream_ref: StreamRef) -> GenerationFloor {
+    /// Returns the lower bound for a generation that must also exceed those of deleted and lost streams.
+    pub(crate) fn lasting_generation_bound(&self, stream_ref: StreamRef) -> GenerationBound {
         let group = &self.groups[stream_ref.slot];
-        let pending = group.leader_state.as_ref().map(|leader_state| leader_state.leases.floor).unwrap_or_default();
-        GenerationFloor::at(self.now.wall_ms).max(group.applied.streams.generation_floor).max(pending)
+        let pending =
+            group.leader_state.as_ref().map(|leader_state| leader_state.leases.generation_bound).unwrap_or_default();
+        GenerationBound::at(self.now.wall_ms).max(group.applied.streams.generation_bound).max(pending)
     }
 
     /// Replaces the state of a lease. A running one gets its full duration.
@@ -90,7 +91,7 @@ impl Group {
     /// Records a staged change of a lease in the pending state, and starts or stops its clock.
     pub(super) fn set_pending_lease(&mut self, now: Now, id: StreamId, lease: Lease) {
         let deadlines = &mut self.leader_state().leases;
-        deadlines.floor.raise(Some(&lease));
+        deadlines.generation_bound.raise(Some(&lease));
         match lease.held.as_ref().filter(|_| lease.is_running()) {
             Some(held) => deadlines.put(id, lease.generation, held.duration, now.mono_us),
             None => deadlines.forget(id),
@@ -107,7 +108,7 @@ impl Group {
 
     /// Applies a new state of a lease.
     pub(super) fn set_lease(&mut self, id: StreamId, lease: Lease) {
-        self.applied.streams.generation_floor.raise(Some(&lease));
+        self.applied.streams.generation_bound.raise(Some(&lease));
         if let Some(stream) = self.applied.streams.get_mut(id) {
             stream.lease = Some(Box::new(lease));
             let level = stream.required_level();

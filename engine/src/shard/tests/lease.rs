@@ -8,7 +8,7 @@ use super::{tier, writers};
 use crate::event::{Event, LeaseInfo, LeaseRequest, Op, Reply};
 use crate::shard::test_harness::{MemoryDisk, Rig, append_op, batch, command, target};
 use crate::stream::checkpoint_row::round_trip_row;
-use crate::stream::lease::{GenerationFloor, Lease};
+use crate::stream::lease::{GenerationBound, Lease};
 
 fn token(text: &str) -> FencingToken {
     FencingToken::try_from(text).expect("a token")
@@ -395,9 +395,9 @@ fn generation_of_a_recreated_stream_rises_although_the_clock_steps_back() {
 
 #[test]
 fn generation_stays_a_valid_epoch_with_a_clock_in_the_far_future() {
-    let last = Lease::next_generation(None, GenerationFloor::at(u64::MAX));
+    let last = Lease::next_generation(None, GenerationBound::at(u64::MAX));
     assert!(last + (1 << 47) < Epoch::VALUE_MAX);
-    assert_eq!(Lease::next_generation(None, GenerationFloor::at(1_700_000_000_000)), 1_700_000_000_000_001);
+    assert_eq!(Lease::next_generation(None, GenerationBound::at(1_700_000_000_000)), 1_700_000_000_000_001);
 }
 
 #[test]

@@ -60,7 +60,7 @@ impl Dispatcher {
                 RowStatus::UpToDate => self.replicator.record_install_progress(),
                 RowStatus::Complete => {
                     step.groups[slot].applied.streams.require(row.required_level());
-                    step.groups[slot].applied.streams.generation_floor.raise(row.lease.as_deref());
+                    step.groups[slot].applied.streams.generation_bound.raise(row.lease.as_deref());
                     step.groups.install_snapshot_row(slot, as_of, *row);
                     self.replicator.record_install_progress();
                 }

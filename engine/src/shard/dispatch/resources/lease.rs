@@ -100,9 +100,10 @@ fn execute(step: &mut Step<'_>, to: ReplyTo, stream_ref: StreamRef, decision: De
         Decision::Grant { grant, token, is_attempt } => {
             let previous = step.groups.stream(stream_ref).lease();
             // An attempt shows that the upgrade is finalized, even if this shard has not received the level yet.
-            let floor = if is_attempt { step.clock_floor(stream_ref) } else { step.generation_floor(stream_ref) };
+            let bound =
+                if is_attempt { step.lasting_generation_bound(stream_ref) } else { step.generation_bound(stream_ref) };
             let generation = planted!(
-                Lease::next_generation(previous, floor),
+                Lease::next_generation(previous, bound),
                 LeaseGenerationReused => previous.map_or(1, |lease| lease.generation)
             );
             planted!(step.stage_fence(stream_ref, &token, BatchReply::NoReply)?, LeaseWithoutItsFence => ());

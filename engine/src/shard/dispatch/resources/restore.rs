@@ -130,7 +130,7 @@ impl Dispatcher {
             self.check_space(step, group, WritePurpose::Control)?;
             step.stage_key_rule(stream_ref, key_rule);
             // The client chooses this number, and it would raise the generations of all streams of the group.
-            let generation = lease.generation.min(step.generation_floor(stream_ref).0);
+            let generation = lease.generation.min(step.generation_bound(stream_ref).0);
             step.stage_lease_state(stream_ref, Lease { generation, ..lease });
             step.stage_epoch(stream_ref, epoch, None);
         }
