@@ -13,7 +13,7 @@ use bytes::Bytes;
 use model::limits::RECEIVED_FRAME_BYTES_MAX;
 
 use crate::compression::{Compression, Decompressor, Payload};
-use crate::grpc::append::{AppendInput, Destination, writer_fields};
+use crate::grpc::append::{AppendInput, Destination, append_extensions};
 use crate::length_prefix::FrameSplitter;
 use crate::proto;
 use crate::status::{ApiError, Code, ErrorBody};
@@ -118,7 +118,7 @@ impl FrameDecoder {
 /// batch has a writer.
 pub fn append_input(payload: Bytes) -> Result<AppendInput, ApiError> {
     let decoded = proto::append_input(payload.clone()).and_then(|(batch, conditions)| {
-        let fields = writer_fields(&payload, &batch)?;
+        let fields = append_extensions(&payload, &batch)?;
         fields.refuse_writer_in("a session of the S2 API")?;
         Ok(AppendInput { destination: Destination::default(), batch, conditions, identity: fields.identity })
     });

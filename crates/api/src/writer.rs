@@ -14,7 +14,7 @@ use crate::status::{ApiError, Code};
 
 /// The fields of an append that S2's API does not have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct WriterFields {
+pub struct AppendExtensions {
     /// The public ID that the stream must have, or 0 for any.
     pub stream_id: u64,
     /// The fields that identify the batch and its sender.
@@ -32,7 +32,7 @@ pub struct BatchIdentity {
     pub epoch: Option<Epoch>,
 }
 
-/// The [`WriterFields`] of a request, before they are checked.
+/// The [`AppendExtensions`] of a request, before they are checked.
 #[derive(Default)]
 pub(crate) struct SentFields<'a> {
     pub(crate) stream_id: u64,
@@ -41,7 +41,7 @@ pub(crate) struct SentFields<'a> {
     pub(crate) epoch: u64,
 }
 
-impl WriterFields {
+impl AppendExtensions {
     /// Combines the decoded fields with the batch that they identify.
     ///
     /// # Errors

@@ -12,7 +12,7 @@ pub(crate) mod worker_hint;
 use std::rc::Rc;
 
 use api::proto::public_stream_id;
-use api::writer::{BatchIdentity, WriterFields};
+use api::writer::{AppendExtensions, BatchIdentity};
 use api::{ApiError, AppendConditions, Code, json};
 use engine::call::{self, AppendOutcome};
 use engine::event::{Append, Appended, BasinInfo, StreamSpec, Target};
@@ -79,7 +79,10 @@ impl<'a> AppendRequestOptions<'a> {
     ///
     /// # Errors
     /// 422 `invalid` for a writer without a stream ID, whose retry could reach a later stream of the same name.
-    pub(crate) fn with_writer(self, WriterFields { stream_id, identity }: WriterFields) -> Result<Self, ApiError> {
+    pub(crate) fn with_extensions(
+        self,
+        AppendExtensions { stream_id, identity }: AppendExtensions,
+    ) -> Result<Self, ApiError> {
         if identity.writer.is_some() && stream_id == 0 {
             return Err(ApiError::new(Code::Invalid, "an append with a `writer` needs the `stream_id` from Locate"));
         }

@@ -11,7 +11,7 @@ use model::varint::{Fields, Malformed, Value};
 use super::strict::unknown_field;
 use super::{invalid, v1};
 use crate::status::{ApiError, Code};
-use crate::writer::{BatchIdentity, JsonId, SentFields, SentWriter, WriterFields};
+use crate::writer::{AppendExtensions, BatchIdentity, JsonId, SentFields, SentWriter};
 use crate::{AppendAck, AppendConditions, proto};
 
 /// A decoded `AppendRequest`.
@@ -58,7 +58,7 @@ pub fn append_request(message: &Bytes) -> Result<AppendInput, ApiError> {
     let mut headers_count = 0;
     let mut basin: &[u8] = &[];
     let mut stream: &[u8] = &[];
-    let mut extensions = Extensions::default();
+    let mut extensions = DecodedExtensions::default();
     for field in Fields::new(message) {
         match field? {
             (1, Value::Bytes(..)) if records_count == BATCH_RECORDS_MAX => return Err(invalid(TOO_MANY_RECORDS)),
@@ -75,7 +75,7 @@ pub fn append_request(message: &Bytes) -> Result<AppendInput, ApiError> {
         }
     }
     let (batch, conditions) = proto::append_input(message.clone())?;
-    let WriterFields { stream_id, identity } = extensions.check(&batch)?;
+    let AppendExtensions { stream_id, identity } = extensions.check(&batch)?;
     let destination = Destination { basin: text(basin)?, stream: text(stream)?, stream_id };
     Ok(AppendInput { destination, batch, conditions, identity })
 }
@@ -85,8 +85,8 @@ pub fn append_request(message: &Bytes) -> Result<AppendInput, ApiError> {
 /// # Errors
 ///
 /// 400 `bad_proto` if a field is malformed, or 422 `invalid` if it is out of range.
-pub fn writer_fields(message: &[u8], batch: &Batch) -> Result<WriterFields, ApiError> {
-    let mut extensions = Extensions::default();
+pub fn append_extensions(message: &[u8], batch: &Batch) -> Result<AppendExtensions, ApiError> {
+    let mut extensions = DecodedExtensions::default();
     for field in Fields::new(message) {
         if let (number @ 18..=21, value) = field? {
             extensions.merge(number, value)?;
@@ -97,14 +97,14 @@ pub fn writer_fields(message: &[u8], batch: &Batch) -> Result<WriterFields, ApiE
 
 /// The fields 18 to 21, which both protocols have.
 #[derive(Default)]
-struct Extensions<'a> {
+struct DecodedExtensions<'a> {
     stream_id: u64,
     writer: Option<v1::Writer>,
     idempotency_key: &'a [u8],
     epoch: u64,
 }
 
-impl<'a> Extensions<'a> {
+impl<'a> DecodedExtensions<'a> {
     fn merge(&mut self, number: u32, value: Value<'a>) -> Result<(), ApiError> {
         match (number, value) {
             (18, Value::Varint(id)) => self.stream_id = id,
@@ -116,10 +116,10 @@ impl<'a> Extensions<'a> {
         Ok(())
     }
 
-    fn check(self, batch: &Batch) -> Result<WriterFields, ApiError> {
+    fn check(self, batch: &Batch) -> Result<AppendExtensions, ApiError> {
         let Self { stream_id, writer, idempotency_key, epoch } = self;
         let idempotency_key = (!idempotency_key.is_empty()).then(|| utf8(idempotency_key)).transpose()?;
-        WriterFields::new(SentFields { stream_id, writer: writer.map(sent_writer), idempotency_key, epoch }, batch)
+        AppendExtensions::new(SentFields { stream_id, writer: writer.map(sent_writer), idempotency_key, epoch }, batch)
     }
 }
 

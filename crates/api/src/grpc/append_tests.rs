@@ -73,7 +73,7 @@ proptest! {
         };
         let input = decode(request.encode_to_vec()).expect("valid");
         prop_assert_eq!(input.identity.key.map(|keyed| keyed.key), key);
-        prop_assert_eq!(writer_fields(&request.encode_to_vec(), &input.batch).expect("valid").identity, input.identity);
+        prop_assert_eq!(append_extensions(&request.encode_to_vec(), &input.batch).expect("valid").identity, input.identity);
         prop_assert_eq!(to_message(input), AppendRequest { idempotency_key: String::new(), ..request });
     }
 

@@ -19,7 +19,7 @@ use super::strict::{FieldNames, skip_unknown_field};
 use crate::json_writer::Format;
 use crate::schema::{self, fencing_token, list_of, nullable, object, text, with_optional, without_unknown_fields};
 use crate::status::{ApiError, Code};
-use crate::writer::{JsonId, SentFields, SentWriter, WriterFields};
+use crate::writer::{AppendExtensions, JsonId, SentFields, SentWriter};
 use crate::{AppendConditions, proto};
 
 /// Decodes an `AppendInput`.
@@ -27,7 +27,7 @@ use crate::{AppendConditions, proto};
 /// # Errors
 ///
 /// 400 `bad_json` if the body is malformed, or 422 `invalid` if it exceeds a limit or contains invalid base64.
-pub fn append_input(body: &[u8], format: Format) -> Result<(Batch, AppendConditions, WriterFields), ApiError> {
+pub fn append_input(body: &[u8], format: Format) -> Result<(Batch, AppendConditions, AppendExtensions), ApiError> {
     decode_input(body, format, AppendSyntax::Standard)
 }
 
@@ -35,7 +35,7 @@ pub fn append_input(body: &[u8], format: Format) -> Result<(Batch, AppendConditi
 pub(crate) fn multiplexed_append_input(
     body: &[u8],
     format: Format,
-) -> Result<(Batch, AppendConditions, WriterFields), ApiError> {
+) -> Result<(Batch, AppendConditions, AppendExtensions), ApiError> {
     decode_input(body, format, AppendSyntax::Multiplexed)
 }
 
@@ -76,7 +76,7 @@ pub(super) fn decode_input(
     body: &[u8],
     format: Format,
     syntax: AppendSyntax,
-) -> Result<(Batch, AppendConditions, WriterFields), ApiError> {
+) -> Result<(Batch, AppendConditions, AppendExtensions), ApiError> {
     let mut sink = BatchSink {
         format,
         syntax,
@@ -112,7 +112,7 @@ pub(super) fn decode_input(
         idempotency_key: sink.idempotency_key.as_ref().and_then(Option::as_deref),
         epoch: sink.epoch.flatten().unwrap_or(0),
     };
-    let fields = WriterFields::new(sent, &batch)?;
+    let fields = AppendExtensions::new(sent, &batch)?;
     Ok((batch, conditions, fields))
 }
 

@@ -10,7 +10,7 @@ use api::grpc::append::AppendInput;
 use api::grpc::v1::{self, Intent};
 use api::grpc::{basin_name, stream_name};
 use api::proto::group_of_stream;
-use api::writer::WriterFields;
+use api::writer::AppendExtensions;
 use api::{ApiError, Code};
 use engine::event::{BasinInfo, StreamSpec};
 use http::HeaderMap;
@@ -119,7 +119,7 @@ impl SingleRequest<'_> {
         let NamedAppend { stream, input: AppendInput { destination, batch, conditions, identity }, .. } = append;
         let options = AppendRequestOptions { timing, ..AppendRequestOptions::from_headers(self.headers, &access)? };
         let options = options.called_by(self.connection, deadline_us);
-        let options = options.with_writer(WriterFields { stream_id: destination.stream_id, identity })?;
+        let options = options.with_extensions(AppendExtensions { stream_id: destination.stream_id, identity })?;
         let metered_bytes = batch.metered_bytes().into();
         let stored = append_batch(self.worker, self.connection, &basin, &stream, &options, batch, conditions).await?;
         let group_of_name = || services.shard_client.recent_group(&services.router.target(&basin, stream));

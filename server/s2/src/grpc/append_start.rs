@@ -9,7 +9,7 @@ use std::task::{Context, Poll, ready};
 
 use api::grpc::append::AppendInput;
 use api::grpc::basin_name;
-use api::writer::WriterFields;
+use api::writer::AppendExtensions;
 use api::{ApiError, Compression};
 use http::HeaderMap;
 use model::{Failure, Operation, Unavailable};
@@ -111,7 +111,7 @@ impl AppendStart {
         let identity = first.identity;
         Ok(Box::pin(async move {
             let options = AppendRequestOptions::from_headers(&headers, &access)?
-                .with_writer(WriterFields { stream_id, identity })?;
+                .with_extensions(AppendExtensions { stream_id, identity })?;
             worker.services.require_features_of(&identity).await?;
             worker.services.refresh_metadata(Some(&basin)).await?;
             let basin = worker.services.router.basin_named(&basin)?;

@@ -3,9 +3,9 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use api::grpc::append::writer_fields;
+use api::grpc::append::append_extensions;
 use api::negotiate::{self, AppendKind, BodyEncoding};
-use api::writer::{LocateResponse, WriterFields};
+use api::writer::{AppendExtensions, LocateResponse};
 use api::{ApiError, AppendConditions, Code, Format, idempotency_header, json, proto};
 use bytes::Bytes;
 use engine::event::BasinInfo;
@@ -87,7 +87,7 @@ pub(crate) async fn append(
     let options = AppendRequestOptions::from_headers(headers, access)?.called_by(connection, None);
     let queue = JobQueue::Requests(charge.holder());
     let key = idempotency_header::parse(headers.get_all(&IDEMPOTENCY_KEY).into_iter().map(HeaderValue::as_bytes))?;
-    let (batch, conditions, writer) = match input {
+    let (batch, conditions, extensions) = match input {
         BodyEncoding::Json => {
             let format = negotiate::format(header(headers, &S2_FORMAT))?;
             // The parser copies the records, so the body is freed with the closure.
@@ -97,7 +97,7 @@ pub(crate) async fn append(
             offload_if(proto::has_many_fields(&bytes), queue, move || decode_proto(&bytes, key)).await?
         }
     };
-    let options = options.with_writer(writer)?;
+    let options = options.with_extensions(extensions)?;
     let acknowledged = append_batch(worker, connection, &basin, &stream, &options, batch, conditions).await?;
     let ack = ack(&acknowledged.appended);
     let body = match output {
@@ -111,7 +111,7 @@ pub(crate) async fn append(
     Ok((APPEND_ROW, response))
 }
 
-type DecodedBody = (Batch, AppendConditions, WriterFields);
+type DecodedBody = (Batch, AppendConditions, AppendExtensions);
 
 fn decode_json(input: &[u8], format: Format, header_key: Option<IdempotencyKey>) -> Result<DecodedBody, ApiError> {
     let (batch, conditions, mut fields) = json::append_input(input, format)?;
@@ -121,7 +121,7 @@ fn decode_json(input: &[u8], format: Format, header_key: Option<IdempotencyKey>)
 
 fn decode_proto(input: &Bytes, header_key: Option<IdempotencyKey>) -> Result<DecodedBody, ApiError> {
     let (batch, conditions) = proto::append_input(input.clone())?;
-    let mut fields = writer_fields(input, &batch)?;
+    let mut fields = append_extensions(input, &batch)?;
     fields.add_header_key(header_key, &batch)?;
     Ok((batch, conditions, fields))
 }
