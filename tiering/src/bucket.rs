@@ -744,7 +744,9 @@ fn to_tier_error(name: &str, error: &Error) -> TierError {
 
 /// Returns true if an object is missing, but its bucket is not.
 fn is_absent(error: &Error) -> bool {
-    matches!(error, Error::NotFound { .. }) && !MISSING_BUCKET_CODES.iter().any(|it| error_chain(error).contains(it))
+    let Error::NotFound { .. } = error else { return false };
+    let text = error_chain(error);
+    !MISSING_BUCKET_CODES.iter().any(|code| text.contains(code))
 }
 
 /// Returns a retry policy that ends within about a second, because clients may be waiting. See also [`Retries`].

@@ -6,7 +6,7 @@ same engine and as many streams, but each request has only one response.
 
 With --keys, it instead compares appends that have an idempotency key with plain ones. Both have a writer. The memory of
 a key is the additional growth of a node's resident memory during 500,000 appends of one byte, with a small cache. A
-lower --scale has too few keys for that figure.
+lower --scale has too few keys for that result.
 """
 
 import collections

@@ -118,7 +118,7 @@ impl StreamClient {
     ///
     /// # Errors
     ///
-    /// Those of [`Self::append_once`] and [`Self::append_with`].
+    /// See [`Self::append_once`] and [`Self::append_with`].
     pub async fn append_once_with(
         &self,
         idempotency_key: impl Into<String>,
