@@ -186,6 +186,7 @@ export function check(isValid: unknown, requirement: string): asserts isValid {
 /** JSON would turn `NaN` into `null`, and the server would then ignore the field. */
 export function checkInteger(name: string, value: number | undefined): void {
   if (value === undefined) return;
+  check(typeof value === "number", `${name} must be a number, not a ${typeof value}`);
   check(Number.isSafeInteger(value) && value >= 0, `${name} must be an integer of at least 0, not ${value}`);
 }
 

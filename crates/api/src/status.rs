@@ -380,7 +380,10 @@ mod tests {
             (
                 Rejected::EpochMismatch(Epoch::new(7).expect("valid")).into(),
                 409,
-                r#"{"code":"epoch_mismatch","message":"epoch mismatch: the stream's epoch is 7","epoch":7}"#,
+                concat!(
+                    r#"{"code":"epoch_mismatch","message":"the stream's epoch is 7; an append needs at least that "#,
+                    r#"epoch, and clearing needs exactly that one","epoch":7}"#
+                ),
             ),
             (
                 Rejected::BasinNotFound(basin.clone()).into(),

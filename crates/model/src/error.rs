@@ -295,7 +295,11 @@ impl fmt::Display for Rejected {
                 "the stream has stored other records with this idempotency key; repeat exactly the same records, \
                  including their timestamps, or use a new key",
             ),
-            Self::EpochMismatch(epoch) => write!(f, "epoch mismatch: the stream's epoch is {epoch}"),
+            Self::EpochMismatch(epoch) => write!(
+                f,
+                "the stream's epoch is {epoch}; an append needs at least that epoch, and clearing needs exactly that \
+                 one"
+            ),
             Self::EpochRaiseDenied => f.write_str(
                 "the append would raise the stream's epoch, which needs permission for the operation `fence`",
             ),

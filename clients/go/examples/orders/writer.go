@@ -16,7 +16,10 @@ import (
 	millrace "millrace.example/clients/go"
 )
 
-var validName = regexp.MustCompile(`^[\w-]{1,64}$`)
+var (
+	validName   = regexp.MustCompile(`^[\w-]{1,64}$`)
+	validAmount = regexp.MustCompile(`^-?\d{1,9}$`)
+)
 
 // A writer takes orders while it holds the lease.
 type writer struct {
@@ -69,8 +72,10 @@ func isTemporary(err error) bool {
 func (w *writer) handle(response http.ResponseWriter, request *http.Request) {
 	name := request.PathValue("account")
 	orderID := request.PathValue("order")
-	amount, err := strconv.ParseInt(request.URL.Query().Get("amount"), 10, 32)
-	if err != nil || !validName.MatchString(name) || !validName.MatchString(orderID) {
+	amountText := request.URL.Query().Get("amount")
+	amount, err := strconv.ParseInt(amountText, 10, 32)
+	areNamesValid := validName.MatchString(name) && validName.MatchString(orderID)
+	if err != nil || !validAmount.MatchString(amountText) || !areNamesValid {
 		http.Error(response, "invalid account, order or amount", http.StatusBadRequest)
 		return
 	}

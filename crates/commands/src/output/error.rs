@@ -163,7 +163,7 @@ const CODE_HINTS: &[(Code, &str)] = &[
         "an encrypted stream needs its key in --encryption-key-file or S2_ENCRYPTION_KEY; others take none",
     ),
     (Code::DecryptionFailed, "pass the key that the records were appended with"),
-    (Code::LeaseHeld, "wait for the end of the lease. Its holder appends with --fencing-token"),
+    (Code::LeaseHeld, "wait for the lease with `millrace lease acquire --wait`. Its holder uses --fencing-token"),
     (
         Code::EpochMismatch,
         "only a writer with at least that --epoch may append. If the epoch is wrong, remove it with `millrace stream \
