@@ -324,7 +324,7 @@ fn find_if_idempotent(step: &Step<'_>, append: &Append) -> Result<Option<StreamR
 }
 
 /// Refuses a write that needs `feature` while the group lacks it. The worker has checked its own level, which reaches
-/// this shard shortly.
+/// a Native shard shortly, and a class shard once the tier has it.
 fn check_level(step: &Step<'_>, group: GroupId, feature: Feature) -> Result<(), PendingFailure> {
     let level = step.groups.slot(group).map_or(step.cx.feature_level, |slot| step.groups[slot].feature_level(step.cx));
     if level.enables(feature) {
