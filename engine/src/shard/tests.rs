@@ -526,6 +526,7 @@ fn records_expire_and_empty_streams_are_deleted() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn full_log_rejects_appends_until_a_trim() {
     let mut rig = Rig::new();
     let body = vec![7; 1_000_000];

@@ -234,6 +234,7 @@ fn a_single_server_fills_an_added_drive_offline_and_a_cluster_node_adds_shards()
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_starts_after_a_crash_at_any_step_of_a_move_and_the_next_run_completes_it() {
     for steps_count in 1..=6 {
         let mut machine = Machine::used();

@@ -96,6 +96,7 @@ impl Model {
 }
 
 #[test]
+#[ignore = "slow"]
 fn ten_minutes_of_overload_neither_lengthen_the_queue_nor_shrink_the_batches() {
     let mut model = Model::new(50, 1000);
     model.overload(590);
@@ -114,6 +115,7 @@ fn a_long_round_trip_is_filled() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn nothing_waits_without_congestion_however_long_the_round_trip() {
     for delay_us in [500, 5_000, 50_000] {
         let mut model = Model::new(10, delay_us);

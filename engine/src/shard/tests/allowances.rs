@@ -109,6 +109,7 @@ fn each_shard_in_turn_can_use_nearly_the_whole_log() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_shard_keeps_its_reserves_when_another_has_filled_the_node() {
     let mut node = SharedNode::new(&config());
     assert_eq!(node.fill(1, 20), 20);

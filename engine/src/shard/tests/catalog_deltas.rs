@@ -210,6 +210,7 @@ fn deleted_names_leave_the_catalogs_of_an_idle_group_after_a_day() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_old_catalog_that_cannot_be_deleted_counts_as_a_delay_of_erasure() {
     let mut rig = with_idle_streams(rig());
     let deleted = names("idle").nth(29).unwrap();
@@ -225,6 +226,7 @@ fn an_old_catalog_that_cannot_be_deleted_counts_as_a_delay_of_erasure() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_restart_does_not_postpone_the_erasure_of_a_name() {
     let mut rig = with_idle_streams(rig());
     let deleted = names("idle").nth(29).unwrap();

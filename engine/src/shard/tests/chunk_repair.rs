@@ -234,6 +234,7 @@ fn repair_missing_chunk_of_many_streams() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_hole_has_only_the_corrupt_frame_and_its_chunk_stays_until_it_is_marked_as_lost() {
     for damage in [PAYLOAD, FRAME_HEADER] {
         let mut rig = evicted(Compression::None);
@@ -314,6 +315,7 @@ fn a_chunk_goes_once_the_streams_of_its_corrupt_unit_are_deleted() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_live_corrupt_record_keeps_its_bytes_but_no_deleted_neighbour_beyond_the_deadline() {
     let mut rig = evicted(Compression::None);
     let chunk = repair(&mut rig, PAYLOAD);

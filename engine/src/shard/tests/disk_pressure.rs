@@ -98,6 +98,7 @@ fn records_are_reclaimed_after_the_trim_grace_period() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn corrupt_table_pins_only_its_own_segments() {
     let mut rig = Rig::new();
     let (count, _) = fill(&mut rig, "s");

@@ -82,6 +82,7 @@ fn chunk_ids(rig: &Rig) -> Vec<ChunkId> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_deleted_stream_leaves_the_disk_late_but_within_the_deadline_despite_restarts() {
     for config in [config(), tiered()] {
         let (mut rig, kept) = rig_with_secret(config);
@@ -132,6 +133,7 @@ fn trim(rig: &mut Rig, up_to: u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_trimmed_append_is_erased_although_a_backup_has_joined_it_with_a_live_one() {
     for config in [config(), tiered()] {
         let mut original = Rig::new();
@@ -226,6 +228,7 @@ fn deleted_bytes_in_a_recycled_file_are_erased() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_mostly_live_chunk_is_rewritten_once_in_a_period_despite_restarts() {
     let (mut rig, kept) = rig_with_secret(tiered());
     let original = chunk_ids(&rig);

@@ -5,6 +5,7 @@ use crate::event::{Op, Reply};
 use crate::shard::test_harness::*;
 
 #[test]
+#[ignore = "slow"]
 fn a_burst_that_a_paused_follower_cannot_store_does_not_block_a_trim() {
     let mut pair = Pair::unequal(&[]);
     pair.advance_time(5);

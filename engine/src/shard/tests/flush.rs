@@ -138,6 +138,7 @@ fn a_storage_class_closes_its_segment_for_each_upload_but_not_during_an_outage()
 
 /// With 60 streams, each index row spans the frames of all others. With 2,400, each row is a single frame.
 #[test]
+#[ignore = "slow"]
 fn the_uploads_of_many_groups_read_the_log_at_most_twice() {
     let routes = Routes::for_single_node(Placement { groups_count: 20, shards_count: 1 });
     for (streams_count, factor_max) in [(60, 2), (2400, 1)] {

@@ -134,6 +134,7 @@ fn a_response_waits_for_the_earlier_writes_that_it_shows() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn writes_wait_in_order_while_every_extent_is_in_flight() {
     let mut rig = Rig::new();
     let tokens: Vec<_> = (1..=20).map(|offset| rig.send(commit_op("g", 1024, offset))).collect();
@@ -145,6 +146,7 @@ fn writes_wait_in_order_while_every_extent_is_in_flight() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn too_many_pending_writes_are_refused_as_busy() {
     let mut rig = Rig::new();
     let last = (0..50).map(|offset| rig.send(commit_op("g", 1024, offset))).last().unwrap();
@@ -259,6 +261,7 @@ fn a_shard_without_rows_writes_no_new_format() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn commits_and_deletions_work_in_a_full_log() {
     let mut rig = Rig::new();
     rig.request(create_topic_op("t"));

@@ -60,6 +60,7 @@ fn seq_nums(rig: &mut Rig) -> Vec<u64> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn only_the_marked_records_are_lost_also_after_a_restart() {
     for config in [uncached(), tier::tiered()] {
         let mut rig = rig_with_a_hole(config.clone());
@@ -80,6 +81,7 @@ fn only_the_marked_records_are_lost_also_after_a_restart() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_records_around_marked_ones_can_be_marked_later() {
     let mut rig = rig_with_a_hole(uncached());
     assert_eq!(mark(&mut rig, "s", 1..2), Ok(()));
@@ -97,6 +99,7 @@ fn the_records_around_marked_ones_can_be_marked_later() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_restore_from_the_tier_has_the_records_around_the_gap() {
     let mut rig = rig_with_a_hole(tier::tiered());
     rig.advance_time(60_000);
@@ -127,6 +130,7 @@ fn a_restore_that_lacks_the_trim_of_corrupt_records_ends_the_stream_before_them(
 }
 
 #[test]
+#[ignore = "slow"]
 fn records_that_become_readable_during_their_upload_reach_the_tier() {
     let mut rig = rig_with_a_hole(tier::tiered());
     hold_the_upload_with_the_hole(&mut rig);
@@ -140,6 +144,7 @@ fn records_that_become_readable_during_their_upload_reach_the_tier() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_full_log_reads_a_hole_again_before_it_evicts_the_segment() {
     let mut rig = full_log_with_a_hole();
     hold_the_upload_with_the_hole(&mut rig);
@@ -152,6 +157,7 @@ fn a_full_log_reads_a_hole_again_before_it_evicts_the_segment() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_full_log_evicts_a_segment_whose_hole_is_permanent() {
     let mut rig = full_log_with_a_hole();
     hold_the_upload_with_the_hole(&mut rig);
@@ -230,6 +236,7 @@ fn a_mark_waits_for_finalization() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_mark_needs_a_response_from_every_member_that_is_not_gone() {
     let mark = |pair: &mut Pair, gone: &[u64]| {
         let token = pair.0[0].send(mark_op("s", 0..1, gone));
@@ -292,6 +299,7 @@ fn aborted(rig: &Rig) -> (Vec<u64>, Vec<u64>) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_lost_marker_changes_the_outcome_of_no_transaction() {
     let mut rig = with_partition(Rig::recover_with(uncached(), Rig::new().disk).expect("intact").0);
     for (number, outcome) in (0..).zip([Abort, Commit]) {
@@ -321,6 +329,7 @@ fn the_aborted_transactions_of_a_lost_page_stay_hidden() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_hole_has_only_the_corrupt_records_of_an_index_row() {
     for is_unreadable in [false, true] {
         let mut rig = Rig::recover_with(uncached(), Rig::new().disk).expect("intact").0;

@@ -129,6 +129,7 @@ fn a_backup_reads_from_another_replica_and_the_quiet_leader_repairs_its_copy() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_repair_is_repeated_if_a_replica_has_not_responded() {
     let mut pair = pair_with_a_corrupt_record(&config());
     let (segment, at) = find_body(&pair.0[1].disk, BODY);

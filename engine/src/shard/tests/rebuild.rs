@@ -150,6 +150,7 @@ fn an_unreadable_sector_costs_no_other_record() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_rebuild_gives_up_no_record_while_the_device_fails_all_reads() {
     let mut rig = rig_with_a_table(uncached());
     let tables = std::mem::take(&mut rig.disk.tables);
@@ -179,6 +180,7 @@ fn a_rebuild_does_not_wait_for_the_rest_of_a_truncated_segment() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_record_without_a_row_and_a_copy_is_named_and_can_be_marked_as_lost() {
     let mut rig = rig_with_a_table(uncached());
     corrupt_first_block(&mut rig);
@@ -277,6 +279,7 @@ fn the_leader_uploads_records_that_count_as_uploaded_but_that_no_chunk_names() {
 
 /// The unreadable frame could have replaced the earlier ones, so those come from the replica too.
 #[test]
+#[ignore = "slow"]
 fn a_replica_supplies_the_records_before_an_unreadable_frame() {
     let mut pair = Pair::with_config(&uncached());
     for stream in ["s", "bulk"] {

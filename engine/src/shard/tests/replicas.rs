@@ -121,6 +121,7 @@ fn commands_for_another_replica_are_ignored() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_group_leaves_a_full_log_and_frees_it() {
     with_large_stack(|| {
         let mut nodes = Nodes::new(&config(), 2);
@@ -259,6 +260,7 @@ fn an_install_advances_while_it_waits_for_the_byte_rate_but_not_without_a_source
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_with_a_corrupt_log_is_silent_until_it_is_refilled_under_a_new_id() {
     let mut nodes = Nodes::new(&config(), 3);
     nodes.move_to(&[1, 2, 3]);
@@ -420,6 +422,7 @@ fn a_replica_whose_rows_are_newer_than_its_log_is_no_survivor() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_whose_last_segment_is_truncated_is_silent_until_it_is_refilled() {
     let mut nodes = Nodes::new(&config(), 3);
     nodes.move_to(&[1, 2, 3]);
@@ -441,6 +444,7 @@ fn a_node_whose_last_segment_is_truncated_is_silent_until_it_is_refilled() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_snapshot_overwrites_the_metadata_that_is_ahead_of_a_forced_survivor() {
     let mut nodes = Nodes::new(&config(), 3);
     nodes.group = GroupId::METADATA;

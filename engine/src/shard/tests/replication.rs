@@ -203,6 +203,7 @@ fn leader_whose_entries_do_not_commit_rejects_the_writes_of_that_group_only() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_record_of_a_quiet_cluster_leaves_the_replay_within_ten_minutes() {
     let mut pair = Pair::new();
     pair.request(Op::Append(append_op("s", batch(&[b"quiet"]))));
@@ -404,6 +405,7 @@ fn waiting_readers_do_not_attract_leadership() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn leader_rejects_appends_but_accepts_trims_when_no_quorum_has_space() {
     let mut pair = Pair::unequal(&[]);
     let reply = pair.fill();

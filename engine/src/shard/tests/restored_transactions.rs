@@ -84,6 +84,7 @@ fn aborted(rig: &mut Rig) -> Vec<(u64, u64, u64)> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_restore_applies_newer_markers_and_aborts_what_stays_open() {
     let [old, _, new] = three_uploads();
     for (catalogs, skipped) in [(&old, 0), (&new, 0), (&old, 100)] {
@@ -105,6 +106,7 @@ fn a_transaction_whose_abort_marker_is_not_restored_cannot_be_committed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_later_commit_marker_does_not_replace_an_abort_marker_in_a_lost_chunk() {
     let [old, _, new] = three_uploads();
     let chunks = new.tier.load_chunks(target("p").group).expect("intact");

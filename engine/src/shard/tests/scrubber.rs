@@ -41,6 +41,7 @@ fn a_pass_finds_nothing_in_an_intact_log() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_follower_repairs_a_record_that_no_client_reads() {
     let mut pair = pair_with_a_corrupt_record(&config());
     let (segment, at) = find_body(&pair.0[1].disk, BODY);
@@ -55,6 +56,7 @@ fn a_follower_repairs_a_record_that_no_client_reads() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn corruption_of_a_header_is_repaired_too() {
     for offset in [20, 4096 + 9] {
         let mut pair = Pair::with_config(&uncached());

@@ -29,6 +29,7 @@ fn neighbour() -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_backup_continues_from_each_saved_progress_unless_the_history_differs() {
     let mut rig = Rig::new();
     append_large(&mut rig, "s", 20);

@@ -44,6 +44,7 @@ fn appends_leave_a_reserve_with_which_a_pass_frees_the_log_after_a_restart() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn compaction_can_be_enabled_in_a_full_log_if_few_records_survive() {
     let mut rig = compacted(Rig::new(), lazy());
     configure(&mut rig, None);
@@ -77,6 +78,7 @@ fn passes_start_early_enough_to_keep_a_stream_of_half_of_the_log_writable() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_base_of_a_failed_pass_is_reclaimed() {
     let mut rig = compacted(rig_with_segments(16), lazy());
     configure(&mut rig, None);

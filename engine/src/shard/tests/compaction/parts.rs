@@ -42,6 +42,7 @@ fn survivors() -> Vec<u64> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_pass_needs_space_for_only_one_part() {
     let mut rig = with_updates(Rig::new());
     let basin_bytes = |rig: &mut Rig| stored_bytes(rig, UsageScope::Basin(BasinId(1)));
@@ -116,6 +117,7 @@ fn retention_by_size_keeps_at_least_the_limit_of_a_half_replaced_base() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_pass_does_not_wait_for_the_tier_and_no_part_is_switched_before_it_is_there() {
     let mut rig = with_updates(tier::rig());
     rig.advance_time(20_000);

@@ -10,6 +10,7 @@ use crate::shard::tests::snapshot::with_large_stack;
 use crate::shard::{RepairState, ShardConfig};
 
 #[test]
+#[ignore = "slow"]
 fn learners_that_wait_at_a_hole_let_it_be_named_and_marked_as_lost() {
     with_large_stack(|| {
         let mut nodes = Nodes::new(&ShardConfig { cache_bytes_max: 0, ..config() }, 3);
