@@ -24,9 +24,9 @@ def copy_sources(folder):
 
 
 @functools.cache
-def build(tmp_path_factory):
-    """Returns the jar file. Each process builds it once, so parallel tests share the group `java_example`."""
-    project = copy_sources(tmp_path_factory.mktemp("java-example"))
+def build(folder):
+    """Returns the jar file. It is built once for each folder, so parallel tests share the group `java_example`."""
+    project = copy_sources(folder / "java-example")
     run("mvn", "package", cwd=project, environment=MAVEN_ENVIRONMENT)
     return project / "target/orders.jar"
 

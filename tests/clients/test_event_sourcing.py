@@ -66,7 +66,8 @@ def basin(cluster):
 @pytest.fixture
 def program(language, cluster, tmp_path, tmp_path_factory):
     if language == "java":
-        return [*java_example.java(tmp_path, cluster.nodes), "-jar", java_example.build(tmp_path_factory)]
+        jar = java_example.build(tmp_path_factory.getbasetemp())
+        return [*java_example.java(tmp_path, cluster.nodes), "-jar", jar]
     run("go", "build", "-o", tmp_path, "./examples/orders", cwd=ROOT / "clients/go", environment=GO_ENVIRONMENT)
     return [tmp_path / "orders"]
 

@@ -109,7 +109,7 @@ def command(library, tmp_path, tmp_path_factory):
     if library.startswith("go"):
         source = STUBS / "safe_append.go"
         run("go", "build", "-o", tmp_path, source, cwd=ROOT / "clients/go", environment=GO_ENVIRONMENT)
-    jar = java_example.build(tmp_path_factory) if library.startswith("java") else None
+    jar = java_example.build(tmp_path_factory.getbasetemp()) if library.startswith("java") else None
 
     def for_nodes(nodes):
         addresses = ",".join(f"{node.host}:{node.port}" for node in nodes)
