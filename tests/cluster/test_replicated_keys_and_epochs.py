@@ -50,15 +50,23 @@ def through(node, name):
 
 def check_memory(node, name, start):
     """Checks that the stream has the key `first` at the position `start`, and the epoch 5."""
-    repeat = through(node, name).append("first", idempotency_key="first", epoch=4).json()
+    repeat = append_keyed(through(node, name), epoch=4)
     assert (repeat["start"], repeat["is_repeat"]) == (start, True)
     assert through(node, name).append("late", epoch=4).json()["epoch"] == 5
 
 
 def append_first(stream):
-    response = stream.append("first", idempotency_key="first", epoch=5)
-    assert response.status == 200, response
-    return response.json()["start"]
+    return append_keyed(stream, epoch=5)["start"]
+
+
+def append_keyed(stream, epoch):
+    def attempt():
+        response = stream.append("first", idempotency_key="first", epoch=epoch)
+        # Standard and Express streams refuse both fields until their node has seen the feature level in a new tier.
+        assert response.status in (200, 429), response
+        return response.status == 200 and response.json()
+
+    return wait_until(attempt, "the append is accepted")
 
 
 def all_bodies(stream):

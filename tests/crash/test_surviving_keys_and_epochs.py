@@ -22,9 +22,14 @@ def with_classes(folder):
 
 def write(stream, epoch):
     """Appends a batch with a key and an epoch, and returns its acknowledgement."""
-    response = stream.append("a", idempotency_key=f"key-{epoch}", epoch=epoch)
-    assert response.status == 200, response
-    return response.json()
+
+    def attempt():
+        response = stream.append("a", idempotency_key=f"key-{epoch}", epoch=epoch)
+        # Standard and Express streams refuse both fields until a new tier has the feature level.
+        assert response.status in (200, 429), response
+        return response.status == 200 and response.json()
+
+    return wait_until(attempt, "the append is accepted")
 
 
 def test_keys_and_epochs_survive_a_crash_and_a_clean_stop_in_every_storage_class(tmp_path, driver):
