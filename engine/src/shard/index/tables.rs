@@ -65,7 +65,7 @@ pub(crate) struct Tables {
     retry_at_us: Option<u64>,
     /// True if the last job failed for lack of file descriptors or memory.
     is_resource_exhausted: bool,
-    /// True if there may be tables to merge or remove.
+    /// True if there may be tables to merge, or to remove from the list.
     needs_maintenance: bool,
     scan: Option<Box<LivenessScan>>,
     rewrites: Option<RewritePlan>,
@@ -445,16 +445,14 @@ impl Indexer {
             step.cx.work.reclassify(StepKind::Tables);
             return self.send_flush_rows(step);
         }
-        if !self.tables.needs_maintenance {
-            return;
-        }
+        // The last reader of a replaced table can end in any step.
         let unused = self.tables.set.take_unused();
         if !unused.is_empty() {
             assert!(self.tables.ids().all(|id| !unused.contains(&id)), "the file of a listed table is never deleted");
             self.tables.job = TableJobState::Removing;
             return step.effects.push(Effect::Table(TableJob::Remove(unused)));
         }
-        if self.drop_empty_tables(step) || self.begin_merge(step) {
+        if !self.tables.needs_maintenance || self.drop_empty_tables(step) || self.begin_merge(step) {
             return;
         }
         self.tables.needs_maintenance = false;

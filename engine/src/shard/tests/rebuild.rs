@@ -99,6 +99,22 @@ fn a_server_starts_with_a_corrupt_truncated_or_missing_table() {
 }
 
 #[test]
+fn a_replaced_table_is_deleted_as_soon_as_its_last_reader_has_ended() {
+    let mut rig = rig_with_a_table(uncached());
+    let held = rig.shard.dispatcher.indexer.tables().next_table(None).expect("there is a table");
+    let id = held.info().id;
+    corrupt_first_block(&mut rig);
+    assert!(is_busy(&rig.read("s", ReadStart::SeqNum(0))));
+    rig.advance_time(60_000);
+    assert_eq!(rig.shard.stats().tables_corrupt_count, 0);
+    assert!(rig.disk.tables.contains_key(&id));
+
+    drop(held);
+    assert_eq!(bodies(&mut rig, 0), BODIES);
+    assert!(!rig.disk.tables.contains_key(&id));
+}
+
+#[test]
 fn the_streams_are_named_and_their_segment_is_kept_until_the_table_is_replaced() {
     let mut rig = rig_with_a_table(uncached());
     corrupt_first_block(&mut rig);
