@@ -35,7 +35,7 @@ pub struct LeaseGrant {
 /// The lease state of a stream that has had a lease. Other streams do not allocate it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Lease {
-    /// The generation of the latest grant. See [`GenerationBound`].
+    /// The generation of the latest grant, which exceeded the `GenerationBound` at that time.
     pub generation: u64,
     /// The current grant, unless it was ended explicitly. It may have expired.
     pub held: Option<LeaseGrant>,
