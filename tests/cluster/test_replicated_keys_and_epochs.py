@@ -12,7 +12,7 @@ import pytest
 from harness.protocols import raw_http
 from harness.protocols.grpc_client import ReflectionClient, detail, plain
 from harness.protocols.raw_http import Session, append_input, number, proto_bytes_field
-from harness.servers.millrace_cluster import Cluster, RetryingBasin
+from harness.servers.millrace_cluster import Cluster, RetryingBasin, append_when_accepted
 from harness.servers.millrace_process import wait_until
 from test_finalize import ARGUMENTS, EARLIER, THIS, finalize, new_cluster, restart
 
@@ -50,23 +50,13 @@ def through(node, name):
 
 def check_memory(node, name, start):
     """Checks that the stream has the key `first` at the position `start`, and the epoch 5."""
-    repeat = append_keyed(through(node, name), epoch=4)
+    repeat = append_when_accepted(through(node, name), "first", idempotency_key="first", epoch=4)
     assert (repeat["start"], repeat["is_repeat"]) == (start, True)
     assert through(node, name).append("late", epoch=4).json()["epoch"] == 5
 
 
 def append_first(stream):
-    return append_keyed(stream, epoch=5)["start"]
-
-
-def append_keyed(stream, epoch):
-    def attempt():
-        response = stream.append("first", idempotency_key="first", epoch=epoch)
-        # Standard and Express streams refuse both fields until their node has seen the feature level in a new tier.
-        assert response.status in (200, 429), response
-        return response.status == 200 and response.json()
-
-    return wait_until(attempt, "the append is accepted")
+    return append_when_accepted(stream, "first", idempotency_key="first", epoch=5)["start"]
 
 
 def all_bodies(stream):

@@ -7,7 +7,7 @@ import pytest
 
 from harness.commands.backups import back_up, restore, succeeded
 from harness.protocols import raw_http
-from harness.servers.millrace_cluster import RetryingBasin
+from harness.servers.millrace_cluster import RetryingBasin, append_when_accepted
 from harness.servers.millrace_process import Millrace, wait_until
 
 pytestmark = pytest.mark.ci
@@ -22,14 +22,7 @@ def with_classes(folder):
 
 def write(stream, epoch):
     """Appends a batch with a key and an epoch, and returns its acknowledgement."""
-
-    def attempt():
-        response = stream.append("a", idempotency_key=f"key-{epoch}", epoch=epoch)
-        # Standard and Express streams refuse both fields until a new tier has the feature level.
-        assert response.status in (200, 429), response
-        return response.status == 200 and response.json()
-
-    return wait_until(attempt, "the append is accepted")
+    return append_when_accepted(stream, "a", idempotency_key=f"key-{epoch}", epoch=epoch)
 
 
 def test_keys_and_epochs_survive_a_crash_and_a_clean_stop_in_every_storage_class(tmp_path, driver):

@@ -42,6 +42,17 @@ class RetryingBasin(raw_http.Basin):
         return response
 
 
+def append_when_accepted(stream: raw_http.Stream, body: str, **fields: object) -> dict:
+    """Returns the acknowledgement. Standard and Express streams refuse keys and epochs until the tier has level 5."""
+
+    def attempt() -> dict | None:
+        response = stream.append(body, **fields)
+        assert response.status in (200, 429), response
+        return response.json() if response.status == 200 else None
+
+    return wait_until(attempt, "the append is accepted")
+
+
 @functools.cache
 def takes_endpoint(binary):
     """Returns False for versions up to 0.5.0, with which the benchmarks compare. Their commands take `--data`."""
